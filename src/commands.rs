@@ -1,6 +1,5 @@
 //! The command lines. `main.rs` picks one of them.
 
-pub mod ctl;
 pub mod daemon;
 pub mod entrypoint;
 pub mod healthcheck;

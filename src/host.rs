@@ -11,7 +11,7 @@
 
 mod act;
 mod blocking_worker;
-pub mod citus;
+pub(crate) mod citus;
 mod commands;
 mod damage;
 mod health;
@@ -33,27 +33,25 @@ pub mod watchdog;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::types::{Moment, Role};
 use howdah_member::agent::{Addresses, Agent, log_dedup};
 use howdah_member::server::Event;
+use howdah_stores::Store;
+use howdah_view::node::ViewSender;
+use howdah_view::restart::ScheduledRestart;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
-
-use crate::config;
-use crate::stores::Store;
-use crate::types::{Moment, Role};
-use crate::view::node::ViewSender;
-use crate::view::restart::ScheduledRestart;
 
 pub use howdah_member::agent::End;
 pub use start::start;
 
 /// The local PostgreSQL, its configuration and the tasks around it, between two calls from the loop.
 struct Host {
-    loaded: config::Loaded,
-    dynamic: config::dynamic::Dynamic,
+    loaded: howdah_config::Loaded,
+    dynamic: howdah_config::dynamic::Dynamic,
     applied: AppliedConfig,
     /// Reports the loop's state to systemd.
-    systemd: crate::support::systemd::Notifier,
+    systemd: howdah_support::systemd::Notifier,
 
     store: Store,
     remote: instance::lineage::Remote,
@@ -64,7 +62,7 @@ struct Host {
     job_thread: Option<job::JobThread>,
     /// The plan that the running job writes.
     job_plan: Option<Arc<instance::plan::Plan>>,
-    client: crate::peers::Client,
+    client: howdah_peers::Client,
     reconnection: instance::reconnect::ReceiverMonitor,
     replay_clearance: Option<instance::candidate::ReplayClearance>,
     /// Tells the running job that a supervisor waits for this process to end.
@@ -75,7 +73,7 @@ struct Host {
     health: health::Health,
     disk: instance::disk::Disk,
 
-    guard: crate::init::Guard,
+    guard: howdah_init::Guard,
 
     task_settings: TaskSettings,
     view: ViewSender,
@@ -91,7 +89,7 @@ struct Host {
     custody: tasks::custody::Custody,
     membership: tasks::membership::Membership,
     slots: instance::slots::Slots,
-    retention: crate::slots::Retention,
+    retention: howdah_core::slots::Retention,
     server_files: instance::server_files::ServerFiles,
 }
 
@@ -114,7 +112,7 @@ struct ReplicationTimes {
 
 /// How far the dynamic configuration has been applied, so that no step is repeated in every turn.
 struct AppliedConfig {
-    revision: Option<crate::types::Revision>,
+    revision: Option<howdah_core::types::Revision>,
     /// The cluster-wide variables of this member's previous start.
     previous_variables: serde_json::Map<String, serde_json::Value>,
     /// The warnings about the dynamic configuration in force. Each is logged once, however often other keys change.
@@ -126,21 +124,21 @@ struct AppliedConfig {
 
 /// The channels through which tasks beside the loop get the settings in force.
 struct TaskSettings {
-    postgres: watch::Sender<crate::postgres::Settings>,
-    api: watch::Sender<Arc<crate::api::Settings>>,
+    postgres: watch::Sender<howdah_postgres::Settings>,
+    api: watch::Sender<Arc<howdah_api::ApiSettings>>,
     /// The configuration of the backup task.
-    backup: watch::Sender<Option<Arc<config::Backup>>>,
+    backup: watch::Sender<Option<Arc<howdah_config::Backup>>>,
     /// The password with which poolers look users up.
-    pooler: watch::Sender<Option<config::Secret>>,
+    pooler: watch::Sender<Option<howdah_core::secret::Secret>>,
     /// The declared roles and databases.
-    declared: watch::Sender<Arc<config::declared::Declared>>,
+    declared: watch::Sender<Arc<howdah_config::declared::Declared>>,
     /// The session on which draining routers are answered.
-    held_sorter: crate::postgres::drain::HeldSorter,
+    held_sorter: howdah_postgres::upkeep::drain::HeldSorter,
     /// The configured settings of PostgreSQL, including those that the running version does not have.
-    parameters: watch::Sender<crate::postgres::files::params::Parameters>,
+    parameters: watch::Sender<howdah_postgres::files::params::Parameters>,
 }
 
-fn addresses(config: &config::Config) -> Addresses {
+fn addresses(config: &howdah_config::Config) -> Addresses {
     Addresses {
         conn_url: config.conn_url(),
         api_url: config.api_url(),
@@ -183,3 +181,10 @@ impl Signals {
 
 /// How long a turn waits for the few small files that it reads and writes itself (`blocking_worker`).
 const FILE_IO_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How to reach the local PostgreSQL, before the dynamic configuration is known.
+#[must_use]
+pub fn local_server(config: &howdah_config::Config) -> howdah_postgres::Settings {
+    let (effective, _) = instance::effective::Effective::build(config, &Default::default(), None);
+    effective.settings
+}

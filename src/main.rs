@@ -18,26 +18,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use howdah::clients::router;
-use howdah::commands::ctl;
+use futures_util::FutureExt as _;
 use howdah::commands::daemon::validate::SystemProbes;
 use howdah::commands::daemon::{self, OneShotCommand, Request};
 use howdah::commands::entrypoint::{self, Entry};
 use howdah::commands::healthcheck;
 use howdah::commands::helpers::{self, Helper};
 use howdah::commands::test_cluster;
-use howdah::config::cluster_secret::ClusterSecret;
-use howdah::config::{
-    self, Config, EXIT_BAD_CONFIGURATION, Environment as _, Faults, Guard as GuardMode,
-    IN_CONTAINER, Loaded, ProcessEnvironment, Purpose,
-};
 use howdah::host;
-use howdah::init;
-use howdah::support::build;
-use howdah::support::causes;
-use howdah::support::printable;
-use howdah::support::stop_signals;
-use howdah::support::telemetry;
+use howdah_api::ApiSettings;
+use howdah_config::cluster_secret::ClusterSecret;
+use howdah_config::env::SPARE_SOCKET_DIR;
+use howdah_config::{
+    Config, EXIT_BAD_CONFIGURATION, Environment as _, Faults, Guard as GuardMode, IN_CONTAINER,
+    Loaded, ProcessEnvironment, Purpose, TEST_CLUSTER_FILE,
+};
+use howdah_ctl::Screen;
+use howdah_init::{BESIDE_AGENT, Container, EXIT_LOG_QUEUE_FULL, Limits, Options};
+use howdah_router::pooler::BECOME_POOLER;
+use howdah_support::threads::BLOCKING_THREADS;
+use howdah_support::{build, causes, printable, stop_signals, telemetry};
 use signal_hook::consts::SIGXFSZ;
 
 /// What to run: under which name, with which arguments.
@@ -99,7 +99,7 @@ fn program(mut arguments: impl Iterator<Item = OsString>) -> Program {
 fn is_configuration(arguments: &[OsString]) -> bool {
     let [path] = arguments else { return false };
     let is_yaml = |entry: std::fs::DirEntry| {
-        entry.file_name() != config::TEST_CLUSTER_FILE
+        entry.file_name() != TEST_CLUSTER_FILE
             && entry
                 .path()
                 .extension()
@@ -177,14 +177,14 @@ fn answer(question: OneShotCommand) -> ExitCode {
         question,
         &ProcessEnvironment,
         &SystemProbes,
-        &mut ctl::Screen::process(),
+        &mut Screen::process(),
     ))
 }
 
 /// Runs the daemon. As PID 1, in the image, or if the guard or a router is configured, this process becomes init and runs the agent as its child.
 fn run_daemon(given: &[OsString], config: Option<&Path>) -> ExitCode {
     // Except for root's check below, nothing is read or changed before init is running.
-    let guarded = init::is_guarded();
+    let guarded = howdah_init::is_guarded();
     let mut container = container();
     if !guarded && (std::process::id() == 1 || container.is_some()) {
         // Root changes the owner of the volume. Load the configuration first, to find the right volume and to leave it alone if the node cannot
@@ -206,7 +206,8 @@ fn run_daemon(given: &[OsString], config: Option<&Path>) -> ExitCode {
     };
     // Only init can run a router beside the agent.
     if !guarded
-        && (loaded.config.guard == GuardMode::On || router::fingerprint(&loaded.config).is_some())
+        && (loaded.config.guard == GuardMode::On
+            || howdah_router::fingerprint(&loaded.config).is_some())
     {
         return supervise(given, None);
     }
@@ -256,36 +257,36 @@ fn enter(words: &[OsString]) -> ExitCode {
 }
 
 /// Becomes init, which starts the agent as its child.
-fn supervise(given: &[OsString], container: Option<init::Container>) -> ExitCode {
+fn supervise(given: &[OsString], container: Option<Container>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => return fail(&format!("cannot find the running program: {error}")),
     };
-    init::run(init::Options {
+    howdah_init::run(Options {
         program,
         arg0: OsString::from("howdah"),
         args: given.to_vec(),
         data_dir: None,
         container,
-        limits: init::Limits::default(),
+        limits: Limits::default(),
     })
 }
 
 /// Returns the image's layout if this runs in the image. A variable marks the image, since PID 1 may be another program (`docker run --init`, or
 /// a pod with a shared process namespace). A third-party image counts too, if it sets the data directory and this process is its PID 1.
-fn container() -> Option<init::Container> {
+fn container() -> Option<Container> {
     let mut variables = ProcessEnvironment.variables();
     let named = variables
         .remove("PATRONI_POSTGRESQL_DATA_DIR")
         .filter(|path| !path.is_empty());
     let data_dir = match (variables.contains_key(IN_CONTAINER), named) {
-        (true, None) => config::env::pgdata(&ProcessEnvironment)
+        (true, None) => howdah_config::env::pgdata(&ProcessEnvironment)
             .unwrap_or_else(|| "/var/lib/postgresql/data".to_owned()),
         (true, Some(path)) => path,
         (false, Some(path)) if std::process::id() == 1 => path,
         (false, _) => return None,
     };
-    Some(init::Container {
+    Some(Container {
         data_dir: PathBuf::from(data_dir),
         wal_dir: variables
             .remove("POSTGRES_INITDB_WALDIR")
@@ -293,8 +294,10 @@ fn container() -> Option<init::Container> {
             .filter(|path| path.is_absolute()),
         user: "postgres".to_owned(),
         socket_dir: PathBuf::from("/var/run/postgresql"),
-        spare_socket_dir: PathBuf::from(config::env::SPARE_SOCKET_DIR),
-        secrets: |may_read| config::root_secrets::root_only_secrets(&ProcessEnvironment, may_read),
+        spare_socket_dir: PathBuf::from(SPARE_SOCKET_DIR),
+        secrets: |may_read| {
+            howdah_config::root_secrets::root_only_secrets(&ProcessEnvironment, may_read)
+        },
     })
 }
 
@@ -303,11 +306,11 @@ fn run_agent(loaded: Loaded) -> ExitCode {
     if let Err(error) = signal_hook::flag::register(SIGXFSZ, Arc::default()) {
         complain(&format!("cannot catch SIGXFSZ: {error}"));
     }
-    let guard = match init::Guard::from_env() {
+    let guard = match howdah_init::Guard::from_env() {
         Ok(guard) => guard,
         Err(error) => return fail(&format!("{error}")),
     };
-    let log = match telemetry::install(&telemetry::Settings::from_config(&loaded.config.log)) {
+    let log = match telemetry::install(&telemetry::LogSettings::from_config(&loaded.config.log)) {
         Ok(installed) => installed,
         Err(error) => {
             complain(&causes::line(&error));
@@ -331,10 +334,10 @@ fn run_agent(loaded: Loaded) -> ExitCode {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder
         .enable_all()
-        .max_blocking_threads(howdah::BLOCKING_THREADS)
+        .max_blocking_threads(BLOCKING_THREADS)
         // This is longer than the default time between turns, so that each turn does not start a new thread.
         .thread_keep_alive(Duration::from_secs(15));
-    let runtime = match howdah::clock::runtime(&mut builder) {
+    let runtime = match howdah_support::clock::runtime(&mut builder) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start the runtime: {error}")),
     };
@@ -351,7 +354,7 @@ fn run_agent(loaded: Loaded) -> ExitCode {
     };
     match (clean, log.finish()) {
         (true, true) => ExitCode::SUCCESS,
-        (true, false) => ExitCode::from(init::EXIT_LOG_QUEUE_FULL),
+        (true, false) => ExitCode::from(EXIT_LOG_QUEUE_FULL),
         (false, _) => ExitCode::FAILURE,
     }
 }
@@ -365,19 +368,22 @@ fn command_line(mut arguments: Vec<OsString>) -> ExitCode {
     {
         arguments.splice(0..0, ["--member-file".into(), file.into()]);
     }
-    if let Err(error) = ctl::watch_for_interrupts() {
+    if let Err(error) = howdah_ctl::watch_for_interrupts() {
         complain(&format!("cannot catch Ctrl-C: {error}"));
     }
     // The command also works if the log cannot be installed.
-    let _log = telemetry::install(&ctl::log_settings(&ProcessEnvironment));
-    let opener = |config: Config,
-                  identity: howdah::stores::Identity|
-     -> futures_util::future::BoxFuture<
-        'static,
-        anyhow::Result<howdah::stores::Store>,
-    > { Box::pin(async move { howdah::stores::open_client(&config, &identity) }) };
-    let mut screen = ctl::Screen::process();
-    let command = ctl::run(arguments, &ProcessEnvironment, &opener, &mut screen);
+    let _log = telemetry::install(&howdah_ctl::log_settings(&ProcessEnvironment));
+    let opener = |config: Config, identity| {
+        async move { howdah_stores::open_client(&config, &identity) }.boxed()
+    };
+    let mut screen = Screen::process();
+    let command = howdah_ctl::run(
+        arguments,
+        &ProcessEnvironment,
+        &opener,
+        host::local_server,
+        &mut screen,
+    );
     daemon::in_runtime(command).map_or_else(|error| fail(&error), ExitCode::from)
 }
 
@@ -400,9 +406,7 @@ impl LocalProcess {
                 (daemon::parse(name, &arguments), LocalProcess::Member)
             }
             // A router that init has started belongs to a member.
-            Program::Router(arguments)
-                if arguments.first().is_none_or(|it| it != init::BESIDE_AGENT) =>
-            {
+            Program::Router(arguments) if arguments.first().is_none_or(|it| it != BESIDE_AGENT) => {
                 (daemon::parse_router(&arguments), LocalProcess::Router)
             }
             _ => return None,
@@ -460,12 +464,12 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
         Err(faults) => return fail(&faults.to_string()),
     };
     let settings = if is_router {
-        howdah::api::Settings {
+        ApiSettings {
             listen: loaded.config.router.status_address().to_string(),
-            ..howdah::api::Settings::default()
+            ..ApiSettings::default()
         }
     } else {
-        howdah::api::Settings::from_config(&loaded.config)
+        ApiSettings::from_config(&loaded.config)
     };
     // A witness has no REST API, and must not fail the image's health check for that reason.
     let ask = |endpoint: &str| {
@@ -491,25 +495,27 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
 /// `howdah router`.
 fn route(arguments: &[OsString]) -> ExitCode {
     if let Some((first, rest)) = arguments.split_first()
-        && first == init::BESIDE_AGENT
+        && first == BESIDE_AGENT
     {
         let config = rest.first().map(Path::new);
-        return conclude(router::beside_agent(config, &ProcessEnvironment));
+        return conclude(howdah_router::beside_agent(config, &ProcessEnvironment));
     }
     if let [first, parent, program @ ..] = arguments
-        && first == howdah::clients::pooler::BECOME_POOLER
+        && first == BECOME_POOLER
     {
         return become_pooler(&parent.to_string_lossy(), program);
     }
     match daemon::parse_router(arguments) {
-        Request::Run(config) => conclude(router::alone(config.as_deref(), &ProcessEnvironment)),
+        Request::Run(config) => {
+            conclude(howdah_router::alone(config.as_deref(), &ProcessEnvironment))
+        }
         Request::Answer(question) => answer(question),
     }
 }
 
 /// Replaces this process with PgBouncer, set up to end together with the router that started it.
 fn become_pooler(parent: &str, words: &[OsString]) -> ExitCode {
-    let started = howdah::clients::pooler::prepare_exec(parent).and_then(|()| {
+    let started = howdah_router::pooler::prepare_exec(parent).and_then(|()| {
         let (program, arguments) = words.split_first().context("no program is named")?;
         Err(Command::new(program).args(arguments).exec().into())
     });
@@ -591,7 +597,7 @@ mod tests {
             let words = line.split(' ').map(OsString::from).collect();
             assert_eq!(LocalProcess::read(words), beside, "{line}");
         }
-        let words = ["howdah", "router", init::BESIDE_AGENT].map(OsString::from);
+        let words = ["howdah", "router", howdah_init::BESIDE_AGENT].map(OsString::from);
         assert_eq!(LocalProcess::read(words.into()), None, "it is a member's");
     }
 }

@@ -7,13 +7,13 @@ use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::uri::Authority;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use howdah_core::cluster::Cluster;
+use howdah_core::types::Moment;
+use howdah_view::node::NodeView;
 
-use crate::cluster::Cluster;
-pub use crate::support::network::Network;
-use crate::types::Moment;
-use crate::view::node::NodeView;
+use super::{ApiSettings, VerifyClient};
 
-use super::{Settings, VerifyClient};
+pub(crate) use howdah_support::network::Network;
 
 /// Resolves the allowlist once per configuration; bad items are logged and left out.
 pub(crate) async fn resolve_allowlist(items: &[String]) -> Vec<Network> {
@@ -52,7 +52,7 @@ async fn resolve(host: &str) -> Vec<Network> {
 
 /// A refusal: the status and the text of spec §3.2.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Refused(pub u16, pub(crate) &'static str);
+pub(crate) struct Refused(pub u16, pub(crate) &'static str);
 
 /// The refusal of a member without configured protection.
 pub(crate) const STRANGER: Refused = Refused(
@@ -72,7 +72,7 @@ pub struct Caller {
 
 /// The rules in force.
 #[derive(Debug)]
-pub struct Rules {
+pub(crate) struct Rules {
     pub allowed: Vec<Network>,
     allowlist_given: bool,
     include_members: bool,
@@ -86,7 +86,7 @@ pub struct Rules {
 }
 
 impl Rules {
-    pub async fn new(settings: &Settings) -> Rules {
+    pub(crate) async fn new(settings: &ApiSettings) -> Rules {
         let expected = settings
             .authentication
             .as_ref()
@@ -178,7 +178,7 @@ impl Rules {
     }
 
     /// Checks whether a guarded call may proceed. `allowed_members` selects the members that are allowed if `allowlist_include_members` is on.
-    pub async fn check(
+    pub(crate) async fn check(
         &self,
         caller: Caller,
         headers: &HeaderMap,
@@ -230,7 +230,7 @@ fn carries(headers: &HeaderMap, expected: Option<&str>) -> bool {
 
 /// The members that may call in addition to the allowlist, if `allowlist_include_members` is on.
 #[derive(Debug)]
-pub enum AllowedMembers {
+pub(crate) enum AllowedMembers {
     /// The members in the current snapshot, and those of these clusters. On a coordinator, these are the worker groups.
     Members(BTreeMap<u32, Cluster>),
     /// The members of the failsafe topology. A leader calls them while the store is unavailable (spec/ha.md §24 row 23).
@@ -261,7 +261,7 @@ impl AllowedMembers {
 
 /// Whether `peer` is an address of the host in one of these URLs. The names are resolved together, because that of a stopped member may take long.
 pub(crate) async fn is_host_of_any(urls: Vec<&str>, peer: IpAddr) -> bool {
-    let hosts = urls.into_iter().filter_map(crate::peers::host_of);
+    let hosts = urls.into_iter().filter_map(howdah_peers::host_of);
     let mut matches: FuturesUnordered<_> = hosts
         .map(|host| async move { resolve(&host).await.iter().any(|it| it.contains(peer)) })
         .collect();
@@ -296,18 +296,20 @@ pub(crate) fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use super::*;
-    use crate::config::{BasicAuth, Secret};
-    use crate::types::MemberName;
+    use howdah_config::BasicAuth;
+    use howdah_core::secret::Secret;
+    use howdah_core::types::MemberName;
 
-    fn settings() -> Settings {
-        Settings {
+    use super::*;
+
+    fn settings() -> ApiSettings {
+        ApiSettings {
             authentication: Some(BasicAuth {
                 username: "u".into(),
                 password: Secret::new("p"),
             }),
             allowlist: vec!["10.1.2.3/16".into(), "::1".into(), "bad/99".into()],
-            ..Settings::default()
+            ..ApiSettings::default()
         }
     }
 
@@ -336,7 +338,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_that_is_asked_for_is_asked_for_without_tls_too() {
-        let mut settings = Settings {
+        let mut settings = ApiSettings {
             authentication: None,
             allowlist: Vec::new(),
             ..settings()
@@ -367,7 +369,7 @@ mod tests {
         let topology = [(leader, "http://192.168.0.2:8008/patroni".to_owned())];
         view.failsafe_topology = Some(std::sync::Arc::new(topology.into_iter().collect()));
         let asks = async |peer: &str, include_members, allowed_members: &AllowedMembers| {
-            let settings = Settings {
+            let settings = ApiSettings {
                 authentication: None,
                 allowlist_include_members: include_members,
                 ..settings()
@@ -423,9 +425,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_page_whose_name_was_made_to_point_here_is_a_strangers() {
-        let mut settings = Settings {
+        let mut settings = ApiSettings {
             connect_address: Some("pg1.example.com:8008".into()),
-            ..Settings::default()
+            ..ApiSettings::default()
         };
         let open = Rules::new(&settings).await;
         settings.authentication = self::settings().authentication;

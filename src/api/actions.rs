@@ -10,21 +10,20 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderName, HeaderValue, Response};
-use serde_json::{Map, Value};
-use tokio::sync::oneshot;
-
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::config::value;
-use crate::stores::{Document, Expect, Write};
-use crate::timestamps::{self, Parsed};
-use crate::types::{Lsn, MemberName};
-use crate::view::node::{
+use howdah_config::value;
+use howdah_core::cluster::{Cluster, Member};
+use howdah_core::timestamps::{self, Parsed};
+use howdah_core::types::{Lsn, MemberName, WallTime};
+use howdah_member::dcs::{Document, Expect, Write};
+use howdah_support::clock;
+use howdah_view::node::{
     CitusEvent, Command, FailsafeOutcome, FailsafePing, FailsafeRelease, ReinitializeOutcome,
     RestartOutcome, SynchronousMode,
 };
-use crate::view::restart::{RestartConditions, ScheduledRestart};
-use crate::view::topology;
+use howdah_view::restart::{RestartConditions, ScheduledRestart};
+use howdah_view::topology;
+use serde_json::{Map, Value};
+use tokio::sync::oneshot;
 
 use super::{
     Api, BodyRequirement, Context, PEER_STATUS_TIMEOUT, ask_through, bad_request, error_page,
@@ -244,7 +243,7 @@ async fn precheck(
         return Err("leader name does not match".to_owned());
     }
     let only_synchronous = topology::synchronous_mode(cluster) == SynchronousMode::On;
-    let considered: Vec<&crate::cluster::Member> = match candidate {
+    let considered: Vec<&Member> = match candidate {
         Some(candidate) => {
             if action == Action::Switchover
                 && only_synchronous
@@ -408,7 +407,7 @@ fn parse_schedule(
     api: &Api,
     value: &Value,
     action: &str,
-) -> Result<(crate::types::WallTime, String), Response<Body>> {
+) -> Result<(WallTime, String), Response<Body>> {
     match value.as_str().and_then(timestamps::parse) {
         None => Err(api.text(422, "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601")),
         Some(Parsed::Local(_)) => Err(api.text(400, &format!("Timezone information is mandatory for the scheduled {action}"))),

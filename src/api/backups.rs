@@ -10,21 +10,19 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::Response;
 use axum::http::request::Parts;
+use howdah_config::restore::{TARGETS, Target, TargetTimeline};
+use howdah_core::timestamps::iso_utc;
+use howdah_core::types::WallTime;
 use howdah_member::dcs::Freshness;
+use howdah_support::{causes, clock};
+use howdah_view::backups::document;
+use howdah_view::backups::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
+use howdah_view::backups::replica::Task;
+use howdah_view::backups::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
+use howdah_view::backups::restore_spec::RestoreSpec;
+use howdah_view::documents::Remark;
+use howdah_view::node::NodeView;
 use serde_json::{Map, Value, json};
-
-use crate::backup::document;
-use crate::backup::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
-use crate::backup::replica::Task;
-use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
-use crate::backup::restore::choice::RestoreSpec;
-use crate::clock;
-use crate::config::restore::{TARGETS, Target, TargetTimeline};
-use crate::support::causes;
-use crate::timestamps::iso_utc;
-use crate::types::WallTime;
-use crate::view::documents::Remark;
-use crate::view::node::NodeView;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
@@ -117,7 +115,7 @@ fn periods(ranges: &[(WallTime, WallTime)]) -> Vec<document::Range> {
 
 fn earlier(part: &Part) -> document::EarlierVersion {
     document::EarlierVersion {
-        version: part.major.map(crate::types::PgVersion::major),
+        version: part.major.map(howdah_core::types::PgVersion::major),
         backups: part.backups.iter().map(entry).collect(),
         ranges: periods(&part.ranges(part.segments.values().max().copied())),
     }
@@ -223,7 +221,7 @@ pub(super) async fn keep(State(api): State<Arc<Api>>, request: Request) -> Answe
     let label = body.get("backup").and_then(Value::as_str);
     let is_kept = body
         .get("keep")
-        .map_or(Some(true), crate::config::value::parse_bool);
+        .map_or(Some(true), howdah_config::value::parse_bool);
     let (label, is_kept) = label
         .zip(is_kept)
         .ok_or_else(|| api.text(400, "backup should be a label, and keep true or false"))?;
@@ -305,7 +303,7 @@ pub(super) fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, St
         .ok_or("target_timeline is neither a number nor latest or current")?;
     let inclusive = match body.get("target_inclusive") {
         None | Some(Value::Null) => true,
-        Some(word) => crate::config::value::parse_bool(word)
+        Some(word) => howdah_config::value::parse_bool(word)
             .ok_or("target_inclusive should be true or false")?,
     };
     Ok(RestoreSpec {
@@ -331,7 +329,7 @@ fn answer_to(api: &Api, taken: Option<RequestOutcome>) -> Response<Body> {
             503,
             "Only the leader takes backups, and only while its PostgreSQL accepts writes. A move allows no restore before its cutover, and a physical one no backup",
         ),
-        Some(RequestOutcome::Trouble(trouble)) => api.text(500, &crate::backup::remedies::added_to(&trouble)),
+        Some(RequestOutcome::Trouble(trouble)) => api.text(500, &howdah_view::backups::remedies::added_to(&trouble)),
         None => api.text(503, "The repository did not answer in time"),
     }
 }

@@ -8,19 +8,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
+use howdah_config::secrets;
+use howdah_core::cluster::{ApiKey, Cluster};
+use howdah_core::types::{Moment, PgState};
+use howdah_member::dcs::{Document, Expect, Freshness, Write};
+use howdah_peers::API_KEY_HEADER;
+use howdah_peers::key_file::KnownCallers;
+use howdah_support::clock;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::{ApiKey, Cluster};
-use crate::config::secrets;
-use crate::peers::API_KEY_HEADER;
-use crate::peers::key_file::KnownCallers;
-use crate::stores::{Document, Expect, Freshness, Write};
-use crate::types::{Moment, PgState};
-
+use super::Api;
 use super::access::{equal_in_constant_time, is_host_of_any};
 use super::routes::Audience;
-use super::{Api, clock};
 
 /// The timeout for reading the store before a caller is refused. Members wait two seconds for most answers.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

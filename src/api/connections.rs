@@ -13,12 +13,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
-
-use crate::clock;
-use crate::mutex::lock;
-use crate::types::Moment;
 
 /// The default for [`ClientTimeouts::handshake`] and [`ClientTimeouts::request`].
 pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -310,7 +309,7 @@ mod tests {
     }
 
     fn timeouts() -> ClientTimeouts {
-        crate::Settings::default().client_timeouts()
+        crate::ApiSettings::default().client_timeouts()
     }
 
     fn are_open(marks: &[&Arc<ConnectionState>]) -> Vec<bool> {

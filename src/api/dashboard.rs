@@ -10,12 +10,10 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::{Method, Response, StatusCode};
+use howdah_core::types::Moment;
+use howdah_view::node::NodeView;
+use howdah_view::{page, topology};
 use serde_json::json;
-
-use crate::types::Moment;
-use crate::view::node::NodeView;
-use crate::view::page;
-use crate::view::topology;
 
 use super::actions::{Answer, name_in};
 use super::{Api, BodyRequirement, Context, backups, feed, health, read_object};

@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
+use howdah_view::documents::Applied;
+use howdah_view::node::Command;
 use serde_json::Value;
-
-use crate::view::documents::Applied;
-use crate::view::node::Command;
 
 use super::actions::{Answer, ask};
 use super::{Api, BodyRequirement, Context, read_object};

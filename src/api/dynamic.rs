@@ -11,15 +11,15 @@ use axum::extract::{Request, State};
 use axum::http::header::WARNING;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Response};
+use howdah_config::{masking, value};
+use howdah_core::cluster::wire;
+use howdah_core::moving;
+use howdah_member::dcs::{Document, Expect, Refusal, Write};
+use howdah_support::clock;
+use howdah_view::documents::ConfigCheck;
+use howdah_view::node::Command;
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
-
-use crate::clock;
-use crate::cluster::wire;
-use crate::config::{masking, value};
-use crate::stores::{Document, Expect, Refusal, Write};
-use crate::view::node::Command;
-use howdah_core::moving;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, error_page, read_object};
@@ -145,7 +145,7 @@ pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer
 pub(super) async fn check(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let data = read_unmasked(request).await?;
     match objections(&api, &data).await {
-        Some(refused) => Ok(api.json(&crate::view::documents::ConfigCheck { refused })),
+        Some(refused) => Ok(api.json(&ConfigCheck { refused })),
         None => Err(error_page(
             503,
             "Service Unavailable",

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{RawQuery, State};
 use axum::http::Response;
-
-use crate::clock;
-use crate::view::documents::Explain;
-use crate::view::topology;
+use howdah_support::clock;
+use howdah_view::documents::Explain;
+use howdah_view::topology;
 
 use super::{Api, PEER_STATUS_TIMEOUT, backups, health};
 

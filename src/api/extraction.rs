@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Request, State};
+use howdah_core::timestamps::{self, Parsed};
+use howdah_core::types::WallTime;
+use howdah_support::clock;
+use howdah_view::backups::document;
+use howdah_view::backups::extraction::{self, Destination, Extraction};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
 use super::actions::Answer;
 use super::backups::parse_restore;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
-use crate::backup::document;
-use crate::backup::extraction::{self, Destination, Extraction};
-use crate::clock;
-use crate::timestamps::{self, Parsed};
-use crate::types::WallTime;
 
 /// The timeout for the leader's answer. A search of the WAL ends by itself before that.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(660);

@@ -10,11 +10,10 @@ use axum::extract::Request;
 use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderValue, Response, StatusCode};
 use futures_util::stream;
+use howdah_core::types::Moment;
+use howdah_support::clock;
+use howdah_view::node::{NodeView, ViewReceiver};
 use hyper::body::Bytes;
-
-use crate::clock;
-use crate::types::Moment;
-use crate::view::node::{NodeView, ViewReceiver};
 
 use super::connections::{Busy, ConnectionState};
 use super::tickets::{Ticket, Tickets};

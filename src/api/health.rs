@@ -3,22 +3,22 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::clients::router::counters::RouterCounters;
-use crate::cluster::{Cluster, lag, wire};
-use crate::percent;
-use crate::types::{Lsn, MemberName, Moment, PgState, Role};
-use crate::view::node::{NodeView, SynchronousMode, Xlog};
+use howdah_core::cluster::{Cluster, lag, wire};
+use howdah_core::percent;
+use howdah_core::types::{Lsn, MemberName, Moment, PgState, Role};
+use howdah_view::node::{NodeView, SynchronousMode, Xlog};
+use howdah_view::routers::counters::RouterCounters;
 
 use super::values;
 
 /// The decoded query of a request; the first value of a name counts, empty values are absent.
 #[derive(Debug, Default)]
-pub struct Query(Vec<(String, String)>);
+pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
     /// Decodes `a=1&b=2`, with `+` and `%xx`.
     #[must_use]
-    pub fn parse(text: Option<&str>) -> Query {
+    pub(crate) fn parse(text: Option<&str>) -> Query {
         let Some(text) = text else {
             return Query::default();
         };
@@ -34,7 +34,7 @@ impl Query {
 
     /// The first value.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
             .find(|(key, _)| key == name)
@@ -52,14 +52,14 @@ impl Query {
 
 /// Returns `state` of the status JSON. `None` is shown as `unknown`, and means that the status query failed although PostgreSQL should be running.
 #[must_use]
-pub fn json_state(view: &NodeView) -> Option<PgState> {
+pub(crate) fn json_state(view: &NodeView) -> Option<PgState> {
     (view.state != PgState::Running || view.postgres.is_some()).then_some(view.state)
 }
 
 /// Returns `role` of the status JSON, as PostgreSQL reports it. The agent's remembered role is used if PostgreSQL does not answer, or is in
 /// recovery in a standby cluster.
 #[must_use]
-pub fn json_role(view: &NodeView) -> Role {
+pub(crate) fn json_role(view: &NodeView) -> Role {
     match &view.postgres {
         Some(postgres) if postgres.is_writable() => Role::Primary,
         Some(_) if view.settings.standby_cluster => view.role,
@@ -70,7 +70,7 @@ pub fn json_role(view: &NodeView) -> Role {
 
 /// Which of `sync_standby` and `quorum_standby` holds for this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SyncRole {
+pub(crate) enum SyncRole {
     /// The node is neither a synchronous nor a quorum standby.
     None,
     /// `sync_standby`.
@@ -81,7 +81,7 @@ pub enum SyncRole {
 
 /// Returns whether a replica is a synchronous or quorum standby, according to the `/sync` document (spec §7).
 #[must_use]
-pub fn sync_role(view: &NodeView, cluster: Option<&Cluster>) -> SyncRole {
+pub(crate) fn sync_role(view: &NodeView, cluster: Option<&Cluster>) -> SyncRole {
     let listed = |cluster: &Cluster| {
         cluster.sync.leader.is_some() && is_listed(&cluster.sync.standbys, &view.name)
     };
@@ -130,7 +130,7 @@ fn replication_state_text(view: &NodeView) -> Option<&'static str> {
 
 /// Whether a health check of this path answers 200 (else 503). Paths are matched by substring on purpose (spec §5.2).
 #[must_use]
-pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bool {
+pub(crate) fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bool {
     let cluster = view.current_cluster(now).map(AsRef::as_ref);
     let role = json_role(view);
     let state = json_state(view);
@@ -243,7 +243,7 @@ fn has_tag(view: &NodeView, tag: &str, wanted: &str) -> bool {
 /// `/liveness`: passes if the cluster is paused, or if the loop is overdue by at most `ttl` on a running primary and twice that elsewhere. It
 /// also passes before the first turn, while this node waits for the store or its volume, because a restart would not help with those.
 #[must_use]
-pub fn is_live(view: &NodeView, now: Moment) -> bool {
+pub(crate) fn is_live(view: &NodeView, now: Moment) -> bool {
     let ttl = view.settings.ttl;
     let time_limit = if view.role == Role::Primary && view.postmaster_alive {
         ttl
@@ -258,7 +258,7 @@ pub fn is_live(view: &NodeView, now: Moment) -> bool {
 ///
 /// # Errors
 /// Returns the first unmet condition of spec §6, as text for the log.
-pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), String> {
+pub(crate) fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), String> {
     let cluster = view.current_cluster(now).map(AsRef::as_ref);
     if let Some(reason) = &view.outdated {
         return Err(reason.clone());

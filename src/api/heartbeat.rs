@@ -13,6 +13,10 @@ use axum::body::Body;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method, Response, StatusCode};
 use futures_util::stream;
+use howdah_core::leader_failure::{FailureReport, THROTTLED};
+use howdah_support::{clock, control_groups};
+use howdah_view::node::{Command, CommandSender};
+use howdah_view::page;
 use hyper::Request;
 use hyper::body::{Bytes, Incoming};
 use tokio::runtime::Handle;
@@ -21,11 +25,6 @@ use tokio::sync::watch;
 use super::connections::{Busy, ConnectionState, IDLE_TIMEOUT};
 use super::health::Query;
 use super::tickets::Ticket;
-use crate::clock;
-use crate::leader_failure::{FailureReport, THROTTLED};
-use crate::support::control_groups;
-use crate::view::node::{Command, CommandSender};
-use crate::view::page;
 
 /// The duration of one response, in milliseconds. A caller that is still listening asks again, and the others are dropped.
 const STREAM_DURATION_MS: u128 = IDLE_TIMEOUT.as_millis() * 4 / 5;

@@ -10,20 +10,10 @@
     reason = "an answer that ends a handler early is its error; boxing it would only cost"
 )]
 
-use howdah_backup as backup;
-use howdah_clients as clients;
-use howdah_config as config;
-use howdah_core::{cluster, leader_failure, member_state, percent, types};
-use howdah_init as init;
-use howdah_member::{clock, histogram, mutex, timestamps};
-use howdah_peers as peers;
-use howdah_stores as stores;
-use howdah_support as support;
-use howdah_view as view;
-
-pub mod access;
+mod access;
 mod actions;
 mod backups;
+mod bodies;
 mod callers;
 mod ciphers;
 mod connections;
@@ -34,7 +24,7 @@ mod explain;
 mod extraction;
 mod feed;
 mod hangups;
-pub mod health;
+mod health;
 mod heartbeat;
 mod lifeline;
 mod listen_socket;
@@ -42,63 +32,59 @@ mod listener;
 mod members_lease;
 mod metrics;
 mod moving;
+mod pages;
 mod pending;
 mod prewarm;
 mod production;
 mod replication;
+mod responses;
 pub mod routes;
 mod routing;
 mod settings;
+mod start;
 pub mod status;
 mod tickets;
 mod tls;
 mod upgrade;
-pub mod values;
+mod values;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, SERVER, TRANSFER_ENCODING, WWW_AUTHENTICATE,
-};
+use axum::http::header::{CONTENT_TYPE, SERVER, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 use axum::middleware::Next;
-use http_body_util::{BodyExt, Limited};
+use howdah_core::cluster::{CONTRACT_VERSION, Cluster};
+use howdah_core::mutex::lock;
+use howdah_core::types::{COORDINATOR, Moment};
+use howdah_member::dcs::Freshness;
+use howdah_stores::Store;
+use howdah_support::{clock, json_text};
+use howdah_view::node::{CommandSender, NodeView, ViewReceiver};
+use howdah_view::page;
+use howdah_view::routers::counters::RouterCounters;
 use hyper::body::{Bytes, Incoming};
-use serde_json::{Map, Value};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
-use crate::clients::router::counters::RouterCounters;
-use crate::cluster::{CONTRACT_VERSION, Cluster};
-pub use crate::config::VerifyClient;
-use crate::mutex::lock;
-use crate::peers::roll_call;
-use crate::stores::{Freshness, Store};
-use crate::support::json_text;
-use crate::types::COORDINATOR;
-use crate::types::Moment;
-use crate::view::node::{CommandSender, NodeView, ViewReceiver};
-use crate::view::page;
-use crate::view::topology;
+use self::bodies::{BodyRequirement, read_object};
+use self::pages::{failsafe_topology, history, metrics_page, patroni};
+use self::responses::{bad_request, check_status, error_page, status_only, unsupported};
 use access::{AllowedMembers, Caller, Refused, Rules};
-use actions::Answer;
-use connections::{Busy, CLIENT_TIMEOUT, ConnectionState};
+use connections::{Busy, ConnectionState};
 use health::Query;
-use listener::{ConnectionLimits, Listener};
-pub use settings::{Settings, StoreSlot, TlsSettings};
 use tickets::{Tickets, Waiting};
-use tls::Tls;
+
+pub use self::start::{Bound, bind, check_certificates};
+pub use howdah_config::VerifyClient;
+pub use settings::{ApiSettings, StoreSlot, TlsSettings};
 
 /// The limit on connections that have sent data. Each holds up to 20 kB, so together they stay below 25 MB.
 const MAX_CONNECTIONS: usize = 1024;
-const BODY_LIMIT: usize = 1 << 20;
 /// The timeout for answering a request that is not a long call. It is shorter than the connection's own deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// The limit on concurrent long calls, such as restarts and switchovers.
@@ -112,107 +98,9 @@ const WORKER_GROUPS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for a peer's status before a switchover.
 const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A bound, not yet serving API.
-pub struct Bound {
-    api: Arc<Api>,
-    listener: Listener,
-    settings: watch::Receiver<Arc<Settings>>,
-}
-
-/// Checks that the certificates named in the settings can be loaded.
-///
-/// # Errors
-/// Fails for the first certificate that cannot be loaded, and names its configuration section.
-pub fn check_certificates(settings: &Settings) -> anyhow::Result<()> {
-    Tls::load(settings.tls.as_ref()).context(LOAD_SERVER_CERTIFICATES)?;
-    peers::Client::new(&settings.client).context(LOAD_CLIENT_CERTIFICATES)?;
-    Ok(())
-}
-
 const LOAD_SERVER_CERTIFICATES: &str = "load the certificates of the REST API (restapi)";
 const LOAD_CLIENT_CERTIFICATES: &str =
     "load the certificates of the REST client (ctl, restapi.cafile)";
-
-/// Binds the port and loads the certificates, which finds every error in the settings. Must be called on a runtime.
-///
-/// # Errors
-/// Fails if the port is in use or cannot be bound, or if a certificate cannot be loaded.
-pub async fn bind(
-    settings: watch::Receiver<Arc<Settings>>,
-    view: ViewReceiver,
-    commands: CommandSender,
-    store: StoreSlot,
-) -> anyhow::Result<Bound> {
-    let current = settings.borrow().clone();
-    let listener = Listener::open(&current)?;
-    let client = peers::Client::new(&current.client).context(LOAD_CLIENT_CERTIFICATES)?;
-    let limits = ConnectionLimits::of(&current);
-    let room = limits.active;
-    let api = Arc::new(Api {
-        view,
-        departures: heartbeat::DisconnectNotifier::new(&commands),
-        commands,
-        store,
-        client,
-        time_limit: current.time_limit,
-        live: RwLock::new(Arc::new(ActiveSettings::new(&current).await)),
-        rendered: Mutex::new(None),
-        long_calls: Semaphore::new(MAX_LONG_CALLS),
-        polls: Semaphore::new(MAX_CONCURRENT_POLLS),
-        has_joined: false.into(),
-        feeds: Semaphore::new(feed::STREAMS_PER_YIELD),
-        // Together with the long calls, these limits leave some connections for requests that are answered at once.
-        requests: Tickets::new(room / 4),
-        peers: Tickets::new(room / 8),
-        heartbeats: Tickets::new(room / 4),
-        pages: Tickets::new(dashboard::MAX_OPEN_PAGES.min(room / 8)),
-        routers: Tickets::new(limits.routers),
-        router_report: Mutex::new(None),
-        router_counters: Mutex::new(None),
-        router: OnceLock::new(),
-        callers: watch::Sender::new(None),
-    });
-    let _ = api.router.set(routes::router(&api)?);
-    Ok(Bound {
-        api,
-        listener,
-        settings,
-    })
-}
-
-impl Bound {
-    /// Returns the bound address, which changes when a reload moves the API.
-    #[must_use]
-    pub fn address(&self) -> watch::Receiver<SocketAddr> {
-        self.listener.address()
-    }
-
-    /// Returns the client for calls to other members. It follows the API's settings.
-    #[must_use]
-    pub fn client(&self) -> peers::Client {
-        self.api.client.clone()
-    }
-
-    /// Serves until dropped. New settings are applied in place.
-    pub async fn serve(self) {
-        let mut changes = self.settings.clone();
-        let api = self.api.clone();
-        // This runs beside the accept loop, because an allowlist may hold names that take a while to resolve.
-        let applying = async move {
-            while changes.changed().await.is_ok() {
-                let settings = changes.borrow_and_update().clone();
-                api.apply(&settings).await;
-            }
-            std::future::pending::<()>().await;
-        };
-        let data_dir = self.settings.borrow().data_dir.clone();
-        tokio::select! {
-            () = self.listener.run(self.api.clone(), self.settings) => {}
-            () = self.api.follow_callers(data_dir) => {}
-            () = applying => {}
-        }
-    }
-}
 
 /// The access rules and response headers derived from the current settings.
 struct ActiveSettings {
@@ -223,7 +111,7 @@ struct ActiveSettings {
 }
 
 impl ActiveSettings {
-    async fn new(settings: &Settings) -> ActiveSettings {
+    async fn new(settings: &ApiSettings) -> ActiveSettings {
         let mut headers: Vec<(HeaderName, HeaderValue)> =
             vec![(SERVER, server_token(&settings.server_tokens))];
         let https: &[_] = if settings.tls.is_some() {
@@ -281,7 +169,7 @@ pub struct Api {
     departures: heartbeat::DisconnectNotifier,
     commands: CommandSender,
     store: StoreSlot,
-    client: peers::Client,
+    client: howdah_peers::Client,
     time_limit: Duration,
     live: RwLock<Arc<ActiveSettings>>,
     rendered: Mutex<Option<CachedStatus>>,
@@ -325,7 +213,7 @@ impl Api {
     }
 
     /// Applies new settings in place.
-    async fn apply(&self, settings: &Settings) {
+    async fn apply(&self, settings: &ApiSettings) {
         self.client.follow(&settings.client);
         let live = Arc::new(ActiveSettings::new(settings).await);
         *self.live.write().unwrap_or_else(PoisonError::into_inner) = live;
@@ -336,9 +224,9 @@ impl Api {
     }
 
     /// Returns a client for the members of this cluster.
-    fn peers(&self, cluster: &Cluster) -> peers::Members {
+    fn peers(&self, cluster: &Cluster) -> howdah_peers::Members {
         let scope = &self.view().scope;
-        peers::Members::new(self.client.clone(), scope, cluster.system_ids())
+        howdah_peers::Members::new(self.client.clone(), scope, cluster.system_ids())
     }
 
     fn store(&self) -> Result<&Store, Response<Body>> {
@@ -645,15 +533,6 @@ async fn abandoned(mark: &ConnectionState, is_safe: bool) {
     }
 }
 
-/// The status with which a health check or a probe is answered.
-fn check_status(passes: bool) -> StatusCode {
-    if passes {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
-    }
-}
-
 /// Sends a request to the agent or one of its workers. Returns `None` if that one is gone or does not answer in time.
 async fn ask_through<R, T>(
     queue: &mpsc::Sender<R>,
@@ -669,39 +548,6 @@ async fn ask_through<R, T>(
         None => exchange.await,
         Some(time_limit) => tokio::time::timeout(time_limit, exchange).await.ok()?,
     }
-}
-
-/// Builds a response with only a status, for HEAD, OPTIONS and the probes.
-fn status_only(status: StatusCode) -> Response<Body> {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    response
-}
-
-/// The small HTML page of spec §1, "send error".
-fn error_page(status: u16, message: &str, explanation: &str) -> Response<Body> {
-    let escape = |text: &str| {
-        text.replace('&', "&amp;")
-            .replace('<', "&lt;")
-            .replace('>', "&gt;")
-    };
-    let (message, explanation) = (escape(message), escape(explanation));
-    let page = format!(
-        "<!DOCTYPE HTML>\n<html lang=\"en\">\n    <head>\n        <meta charset=\"utf-8\">\n        <title>Error response</title>\n    </head>\n    \
-         <body>\n        <h1>Error response</h1>\n        <p>Error code: {status}</p>\n        <p>Message: {message}.</p>\n        \
-         <p>Error code explanation: {status} - {explanation}.</p>\n    </body>\n</html>\n"
-    );
-    let mut response = Response::new(Body::from(page));
-    *response.status_mut() =
-        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    response.headers_mut().insert(
-        CONTENT_TYPE,
-        HeaderValue::from_static("text/html;charset=utf-8"),
-    );
-    response
-        .headers_mut()
-        .insert(CONNECTION, HeaderValue::from_static("close"));
-    response
 }
 
 async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response<Body> {
@@ -721,149 +567,5 @@ async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Res
     }
 }
 
-async fn unsupported(method: Method) -> Response<Body> {
-    let message = format!("Unsupported method ('{method}')");
-    error_page(501, &message, "Server does not support this operation")
-}
-
-fn bad_request(why: &str) -> Response<Body> {
-    error_page(400, "Bad Request", why)
-}
-
-/// `GET /patroni`, which peers read in an election. The position must be current, or else be left out (spec/ha.md §6.2).
-async fn patroni(State(api): State<Arc<Api>>, uri: Uri) -> Response<Body> {
-    let mut view = api.view();
-    if view.postgres.is_some()
-        && let Some(live) = view.live.clone()
-    {
-        let postgres = live.ask(LIVE_STATUS_TIMEOUT).await;
-        view = Arc::new(NodeView {
-            postgres,
-            ..(*view).clone()
-        });
-    }
-    if uri.query() == Some(roll_call::PARAMETER) {
-        let mut document = status::document(&view, clock::now());
-        let own = member_state::wire::render(&status::member_state(&view, api.store.get()));
-        document.insert(roll_call::PARAMETER.to_owned(), own);
-        return api.json(&document);
-    }
-    with_instance(
-        api.status_document(StatusCode::OK, &view, clock::now()),
-        &view,
-    )
-}
-
-fn with_instance(mut response: Response<Body>, view: &NodeView) -> Response<Body> {
-    if let Ok(instance) = HeaderValue::try_from(view.instance.as_str()) {
-        response
-            .headers_mut()
-            .insert(HeaderName::from_static(peers::INSTANCE_HEADER), instance);
-    }
-    response
-}
-
-async fn metrics_page(State(api): State<Arc<Api>>) -> Response<Body> {
-    api.reply(
-        StatusCode::OK,
-        "text/plain",
-        metrics::page(
-            &api.view(),
-            api.fresh_router_counters().as_ref(),
-            clock::now(),
-        ),
-    )
-}
-
-/// With `probe=on`, the answer also lists the members that take a connection from this one.
-async fn cluster(State(api): State<Arc<Api>>, uri: axum::http::Uri) -> Answer {
-    let cluster = api.fresh_cluster().await?;
-    let view = api.view();
-    let mut document = topology::document(&cluster, &view.scope);
-    if health::Query::parse(uri.query()).get("probe") == Some("on") {
-        document.insert(
-            "reached".to_owned(),
-            replication::reached(&cluster).await.into(),
-        );
-    }
-    Ok(with_instance(api.json(&document), &view))
-}
-
-async fn history(State(api): State<Arc<Api>>) -> Answer {
-    let cached = api.view().current_cluster(clock::now()).cloned();
-    let cluster = match cached {
-        Some(cluster) => cluster,
-        None => Arc::new(api.fresh_cluster().await?),
-    };
-    Ok(api.json(&topology::history_rows(&cluster)))
-}
-
-async fn failsafe_topology(State(api): State<Arc<Api>>) -> Response<Body> {
-    let view = api.view();
-    match &view.failsafe_topology {
-        Some(names) => {
-            let object: Map<String, Value> = names
-                .iter()
-                .map(|(name, url)| (name.to_string(), url.as_str().into()))
-                .collect();
-            api.json(&object)
-        }
-        None => error_page(502, "Bad Gateway", "There is no failsafe topology"),
-    }
-}
-
-/// Whether a body must be there.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum BodyRequirement {
-    Body,
-    Optional,
-}
-
-/// Reads a JSON object (spec §10, last paragraph).
-async fn read_object(
-    request: Request,
-    need: BodyRequirement,
-) -> Result<Map<String, Value>, Response<Body>> {
-    let (head, body) = request.into_parts();
-    // Patroni reads only bodies with a `Content-Length`. Chunked ones are read here too, because ignoring a body could change the request's meaning.
-    let tells_of_body = |header| head.headers.contains_key(header);
-    if !tells_of_body(CONTENT_LENGTH) && !tells_of_body(TRANSFER_ENCODING) {
-        return match need {
-            BodyRequirement::Optional => Ok(Map::new()),
-            BodyRequirement::Body => Err(error_page(
-                411,
-                "Length Required",
-                "Client must specify Content-Length",
-            )),
-        };
-    }
-    let context = head.extensions.get::<Context>();
-    let limit = context.map_or(CLIENT_TIMEOUT, |it| it.mark.timeouts.request);
-    let collected = tokio::time::timeout(limit, Limited::new(body, BODY_LIMIT).collect()).await;
-    let bytes = match collected {
-        Ok(Ok(collected)) => collected.to_bytes(),
-        Ok(Err(_)) => return Err(bad_request("The request body is incomplete or too long")),
-        Err(_) => {
-            return Err(error_page(
-                408,
-                "Request Timeout",
-                "The request body did not arrive in time",
-            ));
-        }
-    };
-    if bytes.is_empty() && need == BodyRequirement::Optional {
-        return Ok(Map::new());
-    }
-    match serde_json::from_slice::<Value>(&bytes) {
-        Ok(Value::Object(object)) if need == BodyRequirement::Optional || !object.is_empty() => {
-            Ok(object)
-        }
-        Ok(_) => Err(bad_request(
-            "The request body must be a JSON object that is not empty",
-        )),
-        Err(_) => Err(bad_request("The request body is not valid JSON")),
-    }
-}
-
 #[cfg(test)]
-pub mod tests;
+mod tests;

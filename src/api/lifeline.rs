@@ -13,6 +13,10 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{CONNECTION, UPGRADE};
 use axum::http::{HeaderValue, Response, StatusCode};
+use howdah_init::Lifelines;
+use howdah_peers::end_to_end;
+use howdah_peers::lifeline::{HELD_MESSAGE, PROTOCOL};
+use howdah_view::node::Command;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
@@ -23,10 +27,6 @@ use tokio_rustls::server::TlsStream;
 use super::Api;
 use super::actions::{Answer, ask};
 use super::health::Query;
-use crate::init::Lifelines;
-use crate::peers::end_to_end;
-use crate::peers::lifeline::{HELD_MESSAGE, PROTOCOL};
-use crate::view::node::Command;
 
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -135,24 +135,24 @@ mod tests {
     use std::sync::OnceLock;
 
     use futures_util::FutureExt as _;
+    use howdah_core::types::MemberName;
+    use howdah_peers::lifeline::End;
+    use howdah_peers::{Client, ClientSettings};
+    use howdah_support::clock;
+    use howdah_view::node::NodeView;
     use tokio::io::AsyncReadExt as _;
     use tokio::sync::{mpsc, watch};
 
     use super::*;
-    use crate::clock;
-    use crate::peers::lifeline::End;
-    use crate::peers::{Client, ClientSettings};
-    use crate::types::MemberName;
-    use crate::view::node::NodeView;
-    use crate::{Settings, TlsSettings, VerifyClient, bind};
+    use crate::{ApiSettings, TlsSettings, VerifyClient, bind};
 
     /// Runs a leader that holds its key in session 7. This process plays its agent.
     async fn outlives_the_agent(tls: Option<TlsSettings>) {
         let scheme = if tls.is_some() { "https" } else { "http" };
-        let settings = Settings {
+        let settings = ApiSettings {
             listen: "127.0.0.1:0".to_owned(),
             tls,
-            ..Settings::default()
+            ..ApiSettings::default()
         };
         let (_settings, settings) = watch::channel(Arc::new(settings));
         let view = NodeView::starting(MemberName::new("a").unwrap(), "demo", clock::now());

@@ -4,14 +4,13 @@ use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use anyhow::Context as _;
+use howdah_peers::end_to_end;
+use howdah_support::listen;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
-use crate::peers::end_to_end;
-use crate::support::listen;
-
-use super::{Settings, pending};
+use super::{ApiSettings, pending};
 
 pub(super) struct ListenSocket {
     /// The value of `listen` that the socket was bound for.
@@ -24,7 +23,7 @@ pub(super) struct ListenSocket {
 }
 
 impl ListenSocket {
-    pub(super) fn open(settings: &Settings) -> anyhow::Result<ListenSocket> {
+    pub(super) fn open(settings: &ApiSettings) -> anyhow::Result<ListenSocket> {
         let mut listen = settings.listen.clone();
         let mut bound = bind(&listen, settings.request_queue_size);
         if settings.may_listen_elsewhere && bound.as_ref().is_err_and(is_in_use) {
@@ -68,7 +67,7 @@ impl ListenSocket {
     }
 
     /// Moves the socket to the configured address if it is not there. A failed move is retried on the next call.
-    pub(super) fn follow(&mut self, settings: &Settings) {
+    pub(super) fn follow(&mut self, settings: &ApiSettings) {
         if self.listen == settings.listen && self.listener.is_some() {
             return;
         }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::body::Body;
 use axum::http::Response;
+use howdah_support::clock;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -28,8 +29,7 @@ use super::hangups::Hangups;
 use super::listen_socket::ListenSocket;
 use super::pending::PendingConnections;
 use super::tls::Tls;
-use super::{Api, MAX_CONNECTIONS, Settings};
-use crate::clock;
+use super::{Api, ApiSettings, MAX_CONNECTIONS};
 
 /// The limit on connections that have sent nothing yet. They cost this process little, and the kernel a few kilobytes each.
 const MAX_PENDING_CONNECTIONS: usize = 12_000;
@@ -49,7 +49,7 @@ pub(super) struct Listener {
 
 impl Listener {
     /// Loads the certificate and opens the port, which finds every error in their settings.
-    pub(super) fn open(settings: &Settings) -> anyhow::Result<Listener> {
+    pub(super) fn open(settings: &ApiSettings) -> anyhow::Result<Listener> {
         Ok(Listener {
             tls: Tls::load(settings.tls.as_ref()).context(super::LOAD_SERVER_CERTIFICATES)?,
             listen_socket: ListenSocket::open(settings)?,
@@ -63,13 +63,17 @@ impl Listener {
         self.listen_socket.address()
     }
 
-    fn follow(&mut self, settings: &Settings) {
+    fn follow(&mut self, settings: &ApiSettings) {
         self.listen_socket.follow(settings);
         self.tls.follow(settings.tls.as_ref());
     }
 
     /// Accepts connections until dropped, following changes of the address and certificate in the settings.
-    pub(super) async fn run(mut self, api: Arc<Api>, mut settings: watch::Receiver<Arc<Settings>>) {
+    pub(super) async fn run(
+        mut self,
+        api: Arc<Api>,
+        mut settings: watch::Receiver<Arc<ApiSettings>>,
+    ) {
         let mut in_force = settings.borrow_and_update().clone();
         let mut room = ConnectionLimits::of(&in_force);
         let mut second_look =
@@ -197,7 +201,7 @@ pub(super) struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Computes the limits. A quarter of the process's file descriptors is reserved for PostgreSQL, the store and files.
-    pub(super) fn of(settings: &Settings) -> ConnectionLimits {
+    pub(super) fn of(settings: &ApiSettings) -> ConnectionLimits {
         let share = usize::try_from(descriptors() / 4 * 3).unwrap_or(usize::MAX);
         let active = settings.max_connections.min(share / 2).max(1);
         let routers = (active * ROUTERS_PER_CONNECTION).min((share - active) / 2);

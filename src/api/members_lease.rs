@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
+use howdah_core::cluster::wire;
+use howdah_support::clock;
 use serde_json::Value;
-
-use crate::clock;
-use crate::cluster::wire;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, read_object};

@@ -4,13 +4,13 @@ mod readings;
 
 use std::fmt::{Display, Write};
 
-use crate::backup::report::Report;
-use crate::clients::router::counters::RouterCounters;
-use crate::cluster::CONTRACT_VERSION;
-use crate::histogram::Histogram;
-use crate::types::{Lsn, Moment, PgState, ReplicationState, Role, WallTime};
-use crate::view::node::{NodeView, PgTimestamp, Xlog};
-use crate::view::readings::ArchiveBacklog;
+use howdah_core::cluster::CONTRACT_VERSION;
+use howdah_core::histogram::Histogram;
+use howdah_core::types::{Lsn, Moment, PgState, ReplicationState, Role, WallTime};
+use howdah_view::backups::report::Report;
+use howdah_view::node::{NodeView, PgTimestamp, Xlog};
+use howdah_view::readings::ArchiveBacklog;
+use howdah_view::routers::counters::RouterCounters;
 
 use super::health::{self, SyncRole};
 
@@ -514,9 +514,10 @@ fn escape(label: &str) -> String {
 mod tests {
     use std::time::Duration;
 
+    use howdah_core::types::MemberName;
+    use howdah_view::readings::{Readings, Room, Usage, Volume};
+
     use super::*;
-    use crate::types::MemberName;
-    use crate::view::readings::{Readings, Room, Usage, Volume};
 
     #[test]
     fn a_fresh_node() {
@@ -589,7 +590,7 @@ mod tests {
             view.counters.failovers.observe(took);
             view.counters.turn_times.observe(took);
         }
-        view.job = Some(crate::view::node::RunningJob {
+        view.job = Some(howdah_view::node::RunningJob {
             name: "clone",
             since: Moment(Duration::from_secs(48)),
             bytes: Some((10, 100)),

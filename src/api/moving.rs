@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
-use serde_json::Value;
-
-use crate::clock;
 use howdah_core::moving::Action;
-use howdah_moving::report::{MoveRequest, Status};
+use howdah_member::move_report::{MoveRequest, Status};
+use howdah_support::clock;
+use serde_json::Value;
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};

@@ -7,13 +7,12 @@ use std::net::{IpAddr, TcpStream};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-
-use crate::clock;
-use crate::types::Moment;
 
 /// The maximum number of events that are returned in one batch.
 const MAX_BATCH_SIZE: usize = 64;

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
+use howdah_support::prewarm::{self, Batch, MAX_BATCH_EXTENTS};
 use tokio::sync::Semaphore;
-
-use crate::support::prewarm::{self, Batch, MAX_BATCH_EXTENTS};
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, read_object};

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{RawQuery, State};
-
-use crate::view::node::Command;
-use crate::view::production::clients::refused_parameter_advice;
+use howdah_view::node::Command;
+use howdah_view::production::clients::refused_parameter_advice;
 
 use super::Api;
 use super::actions::{Answer, ask};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
+use howdah_core::cluster::Cluster;
+use howdah_view::node::Command;
 use serde_json::Value;
-
-use crate::view::node::Command;
 
 use super::actions::{Answer, ask};
 use super::{Api, BodyRequirement, read_object};
@@ -17,18 +17,18 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The members whose API or PostgreSQL takes a connection.
-pub(super) async fn reached(cluster: &crate::cluster::Cluster) -> Vec<&str> {
+pub(super) async fn reached(cluster: &Cluster) -> Vec<&str> {
     let trying = cluster.members.values().map(|member| async move {
-        let api = member.api_url.as_deref().and_then(crate::peers::address_of);
+        let api = member.api_url.as_deref().and_then(howdah_peers::address_of);
         let postgres = member
             .conn_url
             .as_deref()
-            .and_then(crate::view::topology::postgres_address);
+            .and_then(howdah_view::topology::postgres_address);
         for (host, port) in [api.and_then(|(host, port)| Some((host, port?))), postgres]
             .into_iter()
             .flatten()
         {
-            if crate::support::dial::dial(&host, port, CONNECT_TIMEOUT)
+            if howdah_support::dial::dial(&host, port, CONNECT_TIMEOUT)
                 .await
                 .is_ok()
             {

@@ -28,7 +28,7 @@ type Handler = fn(MethodFilter) -> MethodRouter<Arc<Api>>;
 
 const ROUTES: &[(&str, &str, Audience, Handler)] = &[
     ("GET", "patroni", Anyone, |it| on(it, super::patroni)),
-    ("GET", "cluster", Anyone, |it| on(it, super::cluster)),
+    ("GET", "cluster", Anyone, |it| on(it, super::pages::cluster)),
     ("GET", "history", Anyone, |it| on(it, super::history)),
     ("GET", "metrics", Anyone, |it| on(it, super::metrics_page)),
     ("GET", "config", Anyone, |it| on(it, dynamic::get)),

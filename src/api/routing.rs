@@ -12,15 +12,14 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::Response;
+use howdah_core::mutex::lock;
+use howdah_core::types::{MemberName, Moment};
+use howdah_support::clock;
+use howdah_view::node::{Command, NodeView};
+use howdah_view::routers::counters::RouterCounters;
+use howdah_view::routers::report::{self, Availability, HeldSessions, ListedMember, Report};
+use howdah_view::topology;
 use serde_json::Value;
-
-use crate::clients::router::counters::RouterCounters;
-use crate::clients::router::report::{self, Availability, HeldSessions, ListedMember, Report};
-use crate::clock;
-use crate::mutex::lock;
-use crate::types::{MemberName, Moment};
-use crate::view::node::{Command, NodeView};
-use crate::view::topology;
 
 use super::actions::{Answer, ask};
 use super::health::{self, Query};
@@ -70,7 +69,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
 }
 
 pub(super) async fn clients(State(api): State<Arc<Api>>) -> Answer {
-    match crate::clients::router::clients::ask(&api.live().listen).await {
+    match howdah_view::routers::clients::ask(&api.live().listen).await {
         Ok(clients) => Ok(api.json(&clients.unwrap_or_default())),
         Err(error) => Err(api.text(503, &format!("Its router does not answer: {error}"))),
     }

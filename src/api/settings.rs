@@ -3,17 +3,18 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::config::{BasicAuth, Secret, VerifyClient};
-use crate::stores::Store;
-use crate::{config, peers};
-use howdah_config::tls::pem::Fingerprint;
+use howdah_config::{BasicAuth, Config, ServerTokens, VerifyClient};
+use howdah_core::secret::Secret;
+use howdah_peers::ClientSettings;
+use howdah_stores::Store;
+use howdah_tls::pem::Fingerprint;
 
 use super::connections::{CLIENT_TIMEOUT, ClientTimeouts, IDLE_TIMEOUT};
 use super::{MAX_CONNECTIONS, REQUEST_TIMEOUT};
 
 /// `restapi.*` (spec §16).
 #[derive(Debug, Clone, PartialEq)]
-pub struct Settings {
+pub struct ApiSettings {
     /// `host:port`; empty host or `*` = all addresses.
     pub listen: String,
     /// If `listen` is in use, any port will do, because no other member has to find this one.
@@ -49,12 +50,12 @@ pub struct Settings {
     /// How long a request may wait for the agent or the store before it is answered with 503.
     pub time_limit: Duration,
     /// How this node calls its peers (precheck of a switchover).
-    pub client: peers::ClientSettings,
+    pub client: ClientSettings,
 }
 
-impl Default for Settings {
+impl Default for ApiSettings {
     fn default() -> Self {
-        Settings {
+        ApiSettings {
             listen: "127.0.0.1:8008".to_owned(),
             may_listen_elsewhere: false,
             connect_address: None,
@@ -72,12 +73,12 @@ impl Default for Settings {
             server_tokens: "original".to_owned(),
             max_connections: MAX_CONNECTIONS,
             time_limit: REQUEST_TIMEOUT,
-            client: peers::ClientSettings::default(),
+            client: ClientSettings::default(),
         }
     }
 }
 
-impl Settings {
+impl ApiSettings {
     pub(super) fn client_timeouts(&self) -> ClientTimeouts {
         let first = self.handshake_timeout.filter(|_| self.tls.is_some());
         ClientTimeouts {
@@ -90,23 +91,23 @@ impl Settings {
 
     /// Builds the settings from a node's configuration.
     #[must_use]
-    pub fn from_config(config: &config::Config) -> Settings {
+    pub fn from_config(config: &Config) -> ApiSettings {
         let rest = &config.restapi;
         let tls = rest.certfile.as_ref().map(|certfile| TlsSettings {
-            certfile: peers::path_text(certfile),
-            keyfile: rest.keyfile.as_deref().map(peers::path_text),
+            certfile: howdah_peers::path_text(certfile),
+            keyfile: rest.keyfile.as_deref().map(howdah_peers::path_text),
             keyfile_password: rest.keyfile_password.clone(),
-            cafile: rest.cafile.as_deref().map(peers::path_text),
+            cafile: rest.cafile.as_deref().map(howdah_peers::path_text),
             ciphers: rest.ciphers.clone(),
             allow_plain: rest.allow_plain,
             verify_client: rest.verify_client,
         });
         let server_tokens = match rest.server_tokens {
-            config::ServerTokens::Original => "original",
-            config::ServerTokens::Minimal => "minimal",
-            config::ServerTokens::ProductOnly => "productonly",
+            ServerTokens::Original => "original",
+            ServerTokens::Minimal => "minimal",
+            ServerTokens::ProductOnly => "productonly",
         };
-        Settings {
+        ApiSettings {
             listen: rest.listen.or_port(8008).to_string(),
             may_listen_elsewhere: config.bootstrap.is_alone,
             connect_address: Some(rest.connect_address.to_string()),
@@ -122,8 +123,8 @@ impl Settings {
             handshake_timeout: rest.handshake_timeout,
             request_timeout: rest.request_timeout,
             server_tokens: server_tokens.to_owned(),
-            client: peers::ClientSettings::for_daemon(config),
-            ..Settings::default()
+            client: ClientSettings::for_daemon(config),
+            ..ApiSettings::default()
         }
     }
 }

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::cluster::{CONTRACT_VERSION, Cluster, PendingChange, wire};
+use howdah_core::member_state::MemberState;
+use howdah_core::timestamps::of_postgres;
+use howdah_core::types::Moment;
+use howdah_stores::Store;
+use howdah_view::documents::{self, PendingValue, Software, Status};
+use howdah_view::node::{NodeView, PostgresStatus, Walsender, Xlog};
 use serde_json::{Map, Value, json};
-
-use crate::cluster::{CONTRACT_VERSION, Cluster, PendingChange, wire};
-use crate::timestamps::of_postgres;
-use crate::types::Moment;
-use crate::view::documents::{self, PendingValue, Software, Status};
-use crate::view::node::{NodeView, PostgresStatus, Xlog};
 
 use super::health::{self, SyncRole};
 
@@ -104,7 +105,7 @@ fn xlog(postgres: &PostgresStatus) -> documents::Xlog {
 }
 
 fn walsenders(postgres: &PostgresStatus) -> Value {
-    let row = |sender: &crate::view::node::Walsender| {
+    let row = |sender: &Walsender| {
         json!({
             "usename": sender.usename,
             "application_name": sender.application_name,
@@ -121,7 +122,7 @@ fn walsenders(postgres: &PostgresStatus) -> Value {
 fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> BTreeMap<String, PendingValue> {
     let known = |name: &str, value: &str| match value {
         "" => "?".into(),
-        _ => crate::config::masking::of_pending(name, value),
+        _ => howdah_config::masking::of_pending(name, value),
     };
     let shown = reasons.iter().map(|(name, change)| {
         let change = PendingValue {
@@ -135,10 +136,7 @@ fn pending_reasons(reasons: &BTreeMap<String, PendingChange>) -> BTreeMap<String
 
 /// What this member holds, by its view and its store.
 #[must_use]
-pub fn member_state(
-    view: &NodeView,
-    store: Option<&crate::stores::Store>,
-) -> crate::member_state::MemberState {
+pub fn member_state(view: &NodeView, store: Option<&Store>) -> MemberState {
     let mut member_state = view.member_state.clone();
     member_state.store = store.and_then(|it| it.copy()).or(member_state.store);
     if let Some(status) = &view.postgres

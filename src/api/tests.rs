@@ -10,17 +10,20 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use howdah_core::cluster::{ConfigDocument, FailoverRequest, Leader, Member, Schedule};
+use howdah_core::secret::Secret;
+use howdah_core::types::{MemberName, Revision, WallTime};
+use howdah_member::dcs::{Document, Expect};
+use howdah_view::node::{Command, RestartOutcome, Snapshot, ViewSender};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use serde_json::Value;
+use tokio::sync::watch;
+
 use super::*;
-use crate::cluster::{ConfigDocument, FailoverRequest, Leader, Member, Schedule};
-use crate::config::Secret;
-use crate::stores::{Document, Expect};
-use crate::types::{MemberName, Revision, WallTime};
-use crate::view::node::{Command, RestartOutcome, Snapshot, ViewSender};
 use fixed_store::{Answers, FixedStore};
 
 fn name(text: &str) -> MemberName {
@@ -31,7 +34,7 @@ fn member(text: &str, api_url: &str) -> Member {
     let document = format!(
         r#"{{"conn_url": "postgres://10.0.0.1:5432/postgres", "api_url": "{api_url}", "state": "running", "role": "replica"}}"#
     );
-    crate::cluster::wire::parse_member(name(text), None, &document)
+    howdah_core::cluster::wire::parse_member(name(text), None, &document)
 }
 
 fn example() -> Cluster {
@@ -65,7 +68,7 @@ struct Server {
     view: ViewSender,
     commands: mpsc::Receiver<Command>,
     store: Arc<FixedStore>,
-    settings: watch::Sender<Arc<Settings>>,
+    settings: watch::Sender<Arc<ApiSettings>>,
     task: JoinHandle<()>,
 }
 
@@ -75,16 +78,16 @@ impl Drop for Server {
     }
 }
 
-async fn server_with(settings: Settings, store: Arc<FixedStore>) -> Server {
+async fn server_with(settings: ApiSettings, store: Arc<FixedStore>) -> Server {
     let slot: StoreSlot = Arc::new(OnceLock::new());
     let _ = slot.set(store.clone());
     server_over(settings, store, slot).await
 }
 
 /// Listens on a port of its own, on loopback unless the settings name another address.
-async fn server_over(settings: Settings, store: Arc<FixedStore>, slot: StoreSlot) -> Server {
-    let default = Settings::default().listen;
-    let (settings, settings_seen) = watch::channel(Arc::new(Settings {
+async fn server_over(settings: ApiSettings, store: Arc<FixedStore>, slot: StoreSlot) -> Server {
+    let default = ApiSettings::default().listen;
+    let (settings, settings_seen) = watch::channel(Arc::new(ApiSettings {
         listen: if settings.listen == default {
             "127.0.0.1:0".into()
         } else {
@@ -112,7 +115,7 @@ async fn server_over(settings: Settings, store: Arc<FixedStore>, slot: StoreSlot
     }
 }
 
-async fn server(settings: Settings) -> Server {
+async fn server(settings: ApiSettings) -> Server {
     server_with(settings, FixedStore::new(example())).await
 }
 
@@ -159,7 +162,7 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 
 #[tokio::test]
 async fn health_checks_by_method_and_version() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let get = server.raw("GET /primary HTTP/1.0\r\n\r\n").await;
     assert!(get.starts_with("HTTP/1.0 200 OK\r\n"), "{get}");
     assert!(
@@ -206,10 +209,10 @@ async fn health_checks_by_method_and_version() {
 
 #[tokio::test]
 async fn whoever_listens_is_told_every_second_that_the_member_is_there() {
-    let mut server = server(Settings::default()).await;
-    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+    let mut server = server(ApiSettings::default()).await;
+    let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
     let url = format!("http://{}/patroni", server.address);
-    let mut kept = peers::persistent::MonitoredPeer::new(client, &url);
+    let mut kept = howdah_peers::persistent::MonitoredPeer::new(client, &url);
     assert!(kept.answers().await && kept.beats().await);
     let began = clock::now();
     for _ in 0..2 {
@@ -226,7 +229,7 @@ async fn whoever_listens_is_told_every_second_that_the_member_is_there() {
 
 #[tokio::test]
 async fn leadership_ends_by_the_clock_without_the_agent() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     assert_eq!(server.ask("GET", "/primary", None).await.0, 200);
     server.publish(|view| view.leader_until = Some(clock::now()));
     assert_eq!(server.ask("GET", "/primary", None).await.0, 503);
@@ -234,7 +237,7 @@ async fn leadership_ends_by_the_clock_without_the_agent() {
 
 #[tokio::test]
 async fn the_rendered_body_follows_the_view() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let before = server.ask("GET", "/patroni", None).await.1;
     assert!(before.contains("\"cluster_unlocked\": true"));
     server.publish(|view| {
@@ -262,7 +265,7 @@ async fn ask_with(server: &Server, line: &str, headers: &str, body: &str) -> (u1
 #[tokio::test]
 async fn the_port_answers_before_there_is_a_store() {
     let store = FixedStore::new(Cluster::default());
-    let server = server_over(Settings::default(), store, Arc::default()).await;
+    let server = server_over(ApiSettings::default(), store, Arc::default()).await;
     server.publish(|view| view.leader_until = None);
     assert_eq!(server.ask("GET", "/liveness", None).await.0, 200, "D12");
     for path in ["/primary", "/replica", "/readiness", "/health"] {
@@ -274,7 +277,7 @@ async fn the_port_answers_before_there_is_a_store() {
 
 #[tokio::test]
 async fn browsers_get_the_page_and_probes_what_they_always_got() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let html = "Accept: text/html,application/xhtml+xml,*/*;q=0.8\r\n";
     for (line, headers, is_page) in [
         ("GET /", html, true),
@@ -335,7 +338,7 @@ async fn next_event(stream: &mut TcpStream, kept: &mut String) -> Value {
 
 #[tokio::test]
 async fn open_pages_are_told_of_every_change() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let request = b"GET /ui HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\n\r\n";
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(request).await.unwrap();
@@ -346,7 +349,7 @@ async fn open_pages_are_told_of_every_change() {
         (&"demo".into(), &Value::Null, &"none".into())
     );
     let mut cluster = example();
-    cluster.history = crate::cluster::wire::parse_history(
+    cluster.history = howdah_core::cluster::wire::parse_history(
         r#"[[1, 100, "no recovery target specified", "2026-01-01T00:00:00+00:00", "a"]]"#,
     );
     server.publish(|view| {
@@ -377,10 +380,10 @@ async fn open_pages_are_told_of_every_change() {
 
 #[tokio::test]
 async fn routers_are_told_at_once_and_tell_their_figures() {
-    use crate::clients::router::report;
-    let server = server(Settings::default()).await;
+    use howdah_view::routers::report;
+    let server = server(ApiSettings::default()).await;
     let url = format!("http://{}", server.address);
-    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+    let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
     let mut events = client.events(&url, "router").await.unwrap();
     let cluster = example();
     server.publish(|view| {
@@ -421,7 +424,7 @@ async fn routers_are_told_at_once_and_tell_their_figures() {
 
 #[tokio::test]
 async fn an_unreachable_store_is_explained() {
-    let server = server_with(Settings::default(), FixedStore::that(Answers::Refuses)).await;
+    let server = server_with(ApiSettings::default(), FixedStore::that(Answers::Refuses)).await;
     for (method, path, body) in [
         ("GET", "/cluster", None),
         ("GET", "/history", None),
@@ -446,14 +449,14 @@ async fn an_unreachable_store_is_explained() {
 
 #[tokio::test]
 async fn cluster_and_history() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     {
         let mut cluster = server.store.cluster.lock().unwrap();
-        cluster.status.optime = crate::types::Lsn(0x5000200);
+        cluster.status.optime = howdah_core::types::Lsn(0x5000200);
         let b = cluster.members.get_mut(&name("b")).unwrap();
-        b.replay_lsn = Some(crate::types::Lsn(0x5000100));
-        b.replication_state = Some(crate::types::ReplicationState::Streaming);
-        cluster.history = crate::cluster::wire::parse_history(
+        b.replay_lsn = Some(howdah_core::types::Lsn(0x5000100));
+        b.replication_state = Some(howdah_core::types::ReplicationState::Streaming);
+        cluster.history = howdah_core::cluster::wire::parse_history(
             r#"[[1, 100, "no recovery target specified", "2026-01-01T00:00:00+00:00", "a"], [2, 200, "x"]]"#,
         );
         cluster.failover = Some(FailoverRequest {
@@ -489,11 +492,11 @@ async fn answers_carry_the_configured_headers() {
         ("minimal", concat!("Patroni/", "4.1")),
         ("ProductOnly", "Patroni\r\n"),
     ] {
-        let server = server(Settings {
+        let server = server(ApiSettings {
             server_tokens: tokens.to_owned(),
             http_extra_headers: vec![pair("X-Frame-Options", "DENY"), pair("bad name", "x")],
             https_extra_headers: vec![pair("Strict-Transport-Security", "max-age=1")],
-            ..Settings::default()
+            ..ApiSettings::default()
         })
         .await;
         let answer = server
@@ -507,14 +510,14 @@ async fn answers_carry_the_configured_headers() {
 }
 
 /// A standby that has received up to `received`.
-fn standby_at(received: u64) -> crate::view::node::PostgresStatus {
-    crate::view::node::PostgresStatus {
-        server_version: crate::types::PgVersion(170_000),
-        postmaster_start_time: crate::view::node::PgTimestamp(0),
+fn standby_at(received: u64) -> howdah_view::node::PostgresStatus {
+    howdah_view::node::PostgresStatus {
+        server_version: howdah_core::types::PgVersion(170_000),
+        postmaster_start_time: howdah_view::node::PgTimestamp(0),
         timeline: None,
-        xlog: crate::view::node::Xlog::Standby {
-            received: crate::types::Lsn(received),
-            replayed: crate::types::Lsn(received),
+        xlog: howdah_view::node::Xlog::Standby {
+            received: howdah_core::types::Lsn(received),
+            replayed: howdah_core::types::Lsn(received),
             replayed_timestamp: None,
             paused: false,
             latest_end: None,
@@ -527,15 +530,15 @@ fn standby_at(received: u64) -> crate::view::node::PostgresStatus {
 
 #[tokio::test]
 async fn peers_read_the_position_of_this_moment_or_none() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let (live, mut requests) =
-        mpsc::channel::<tokio::sync::oneshot::Sender<Option<crate::view::node::PostgresStatus>>>(1);
+        mpsc::channel::<tokio::sync::oneshot::Sender<Option<howdah_view::node::PostgresStatus>>>(1);
     server.view.send_modify(|view| {
         let mut next = (**view).clone();
-        next.state = crate::types::PgState::Running;
-        next.role = crate::types::Role::Replica;
+        next.state = howdah_core::types::PgState::Running;
+        next.role = howdah_core::types::Role::Replica;
         next.postgres = Some(standby_at(1000));
-        next.live = Some(crate::view::node::LiveStatus(live));
+        next.live = Some(howdah_view::node::LiveStatus(live));
         *view = Arc::new(next);
     });
     let answering = tokio::spawn(async move {
@@ -558,7 +561,7 @@ async fn peers_read_the_position_of_this_moment_or_none() {
 
 #[tokio::test]
 async fn a_node_explains_itself_and_the_others_as_it_sees_them() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let (status, body) = server.ask("GET", "/explain", None).await;
     let alone: Value = serde_json::from_str(&body).unwrap();
     assert_eq!(status, 200);

@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use howdah_core::mutex::lock;
 use tokio::sync::Semaphore;
-
-use crate::mutex::lock;
 
 /// Called when a request loses its ticket.
 type OnEviction = Box<dyn FnOnce() + Send>;

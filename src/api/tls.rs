@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
+use howdah_core::secret::Secret;
+use howdah_tls::pem::{Fingerprint, Pem, TlsError};
+use howdah_tls::self_signed::SelfSigned;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
 use tokio_rustls::TlsAcceptor;
-
-use crate::config::Secret;
-use howdah_config::tls::pem::{Fingerprint, Pem, TlsError};
-use howdah_config::tls::self_signed::SelfSigned;
 
 use super::{TlsSettings, VerifyClient, ciphers};
 

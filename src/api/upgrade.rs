@@ -8,12 +8,11 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::Response;
 use axum::http::request::Parts;
+use howdah_core::timestamps::iso_utc;
+use howdah_core::types::PgVersion;
+use howdah_view::documents;
+use howdah_view::upgrade::{Report, Upgrade, UpgradeRequest, Upgrades};
 use serde_json::{Map, Value, json};
-
-use crate::timestamps::iso_utc;
-use crate::types::PgVersion;
-use crate::view::documents;
-use crate::view::upgrade::{Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::actions::Answer;
 use super::{Api, BodyRequirement, Context, ask_through, read_object};
@@ -74,7 +73,7 @@ pub(super) async fn post(
     let mut body = read_object(request, BodyRequirement::Body).await?;
     let backup = body
         .shift_remove("backup")
-        .map_or(Some(true), |word| crate::config::value::parse_bool(&word));
+        .map_or(Some(true), |word| howdah_config::value::parse_bool(&word));
     let backup = backup.ok_or_else(|| api.text(400, "\"backup\" should be true or false"))?;
     let (to, check) = parse_request(&body).map_err(|wrong| api.text(400, wrong))?;
     let upgrades = api.upgrades()?;
@@ -128,7 +127,7 @@ fn parse_request(body: &Map<String, Value>) -> Result<(PgVersion, bool), &'stati
     let check = match body.get("check") {
         None => false,
         Some(word) => {
-            crate::config::value::parse_bool(word).ok_or("\"check\" should be true or false")?
+            howdah_config::value::parse_bool(word).ok_or("\"check\" should be true or false")?
         }
     };
     Ok((to, check))

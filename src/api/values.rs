@@ -1,10 +1,10 @@
 //! Parses values in requests (spec/rest-api.md §18), using the rules for settings.
 
-use crate::config::value;
+use howdah_config::value;
 
 /// Bytes: a bare number, or one with `B kB MB GB TB`.
 #[must_use]
-pub fn parse_bytes(text: &str) -> Option<i64> {
+pub(crate) fn parse_bytes(text: &str) -> Option<i64> {
     value::parse_int(&text.into(), Some("B"))
 }
 

@@ -3,9 +3,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use howdah_config::{limits, value};
 use serde_json::{Map, Value, json};
-
-use crate::config::{limits, value};
 
 type Document = Map<String, Value>;
 
@@ -19,18 +18,18 @@ const ARCHIVING: [&str; 4] = [
 
 /// The document as the value of an annotation, in which pgBackRest gives some characters a meaning.
 #[must_use]
-pub fn encode(document: &Document) -> String {
+pub(crate) fn encode(document: &Document) -> String {
     URL_SAFE_NO_PAD.encode(Value::Object(document.clone()).to_string())
 }
 
 #[must_use]
-pub fn decode(text: &str) -> Option<Document> {
+pub(crate) fn decode(text: &str) -> Option<Document> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
 }
 
 /// What a restored cluster is to its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kinship {
+pub(crate) enum Kinship {
     /// It is the source, and goes on in the same archive.
     Same,
     /// It takes the source's place, with an archive of its own.
@@ -41,7 +40,7 @@ pub enum Kinship {
 
 /// The dynamic configuration of a restored cluster. `initial` is what a new cluster would get, and `given` the part of it that variables set.
 #[must_use]
-pub fn of_restored(
+pub(crate) fn of_restored(
     saved: &Document,
     initial: &Document,
     given: &Document,
@@ -96,7 +95,7 @@ pub fn of_restored(
 }
 
 /// Removes `postgresql.pg_hba` and its variants for each role.
-pub fn forget_access_rules(saved: &mut Document) {
+pub(crate) fn forget_access_rules(saved: &mut Document) {
     if let Some(Value::Object(postgresql)) = saved.get_mut("postgresql") {
         postgresql.retain(|key, _| !key.starts_with("pg_hba"));
     }
@@ -104,7 +103,7 @@ pub fn forget_access_rules(saved: &mut Document) {
 
 /// Keeps a cluster from writing to its archive and from reading it. Two copies of one source have the same system identifier and the same names for
 /// different WAL, so pgBackRest cannot keep them apart.
-pub fn turn_archive_off(document: &mut Document) {
+pub(crate) fn turn_archive_off(document: &mut Document) {
     let off = json!({"postgresql": {"parameters": {"archive_mode": "off"}, "recovery_conf": {"restore_command": ""}}});
     if let Value::Object(off) = off {
         value::patch(document, &off);
@@ -113,7 +112,7 @@ pub fn turn_archive_off(document: &mut Document) {
 
 /// The settings of `saved` that `document` does not have with the same value, for the log.
 #[must_use]
-pub fn left_out(saved: &Document, document: &Document) -> Vec<String> {
+pub(crate) fn left_out(saved: &Document, document: &Document) -> Vec<String> {
     let differing = saved
         .iter()
         .flat_map(|(name, old)| match (old, document.get(name)) {

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use howdah_core::ha::decision::Data;
+use howdah_core::types::Timeline;
 use howdah_member::node::RestartOutcome;
 use howdah_member::task::ViewReceiver;
+use howdah_peers::Client;
+use howdah_postgres::Settings;
 use tokio::sync::watch;
-
-use crate::ha::decision::Data;
-use crate::peers::Client;
-use crate::postgres::Settings;
-use crate::types::Timeline;
 
 /// The task's connection to the rest of the agent.
 #[derive(Clone)]

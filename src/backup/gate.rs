@@ -5,32 +5,31 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use howdah_core::stanza::branch::Foreign;
+use howdah_core::types::Timeline;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use tokio::fs::File;
 
-use crate::stanza::branch::Foreign;
-use crate::types::Timeline;
-
 /// The script that reads the actions, and its name in the work directory.
-pub const SCRIPT: (&str, &str) = ("gate.sh", include_str!("gate.sh"));
+pub(crate) const SCRIPT: (&str, &str) = ("gate.sh", include_str!("gate.sh"));
 /// The action for the running primary. Every start of the server removes it, because the disk may be a copy.
-pub const RUNNING: &str = "running.gate";
+pub(crate) const RUNNING: &str = "running.gate";
 /// The action for the WAL that this member has left when it stopped leading.
-pub const STOPPED: &str = "stopped.gate";
+pub(crate) const STOPPED: &str = "stopped.gate";
 /// The timelines for which standbys leave the archive alone, as an [`Action::Discard`].
-pub const STANDBY: &str = "standby.gate";
+pub(crate) const STANDBY: &str = "standby.gate";
 /// pgBackRest's configuration while some repositories get no WAL. A comment in its first line has `archive` if WAL counts as archived without them or
 /// else `hold`, and then the variables to unset.
-pub const SELECTION: &str = "selection.conf";
+pub(crate) const SELECTION: &str = "selection.conf";
 /// The script leaves an empty file with this suffix for each segment that pgBackRest has not taken.
-pub const REFUSED_SUFFIX: &str = ".refused";
+pub(crate) const REFUSED_SUFFIX: &str = ".refused";
 /// The directory with the segments in whose place the archive has another history.
-pub const FORKED: &str = "forked";
+pub(crate) const FORKED: &str = "forked";
 
 /// What happens to WAL that is ready to be archived.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     /// It goes to the archive, except for these segments.
     Archive(Vec<Foreign>),
     /// PostgreSQL keeps it, for this reason.
@@ -41,11 +40,11 @@ pub enum Action {
 
 /// A stanza's directory, as a line for the script. The inode changes if a share is mounted over it, and that may have another cluster's stanza.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Directory(String);
+pub(crate) struct Directory(String);
 
 impl Directory {
     /// Looks at the directory, which need not exist.
-    pub fn at(path: impl AsRef<Path>) -> Directory {
+    pub(crate) fn at(path: impl AsRef<Path>) -> Directory {
         let path = path.as_ref();
         let inode = path.metadata().map_or(0, |it| it.ino());
         let name = path.to_str().filter(|it| !it.contains('\n'));
@@ -56,7 +55,7 @@ impl Directory {
 impl Action {
     /// Like [`Action::text`], but WAL goes to the archive only while the directories are the same.
     #[must_use]
-    pub fn text_for(&self, newest: Timeline, directories: &[Directory]) -> String {
+    pub(crate) fn text_for(&self, newest: Timeline, directories: &[Directory]) -> String {
         let mut text = self.text(newest);
         if let Action::Archive(_) = self {
             text.extend(directories.iter().map(|it| it.0.as_str()));
@@ -66,7 +65,7 @@ impl Action {
 
     /// The file that applies this action to all timelines up to `newest`.
     #[must_use]
-    pub fn text(&self, newest: Timeline) -> String {
+    pub(crate) fn text(&self, newest: Timeline) -> String {
         // `G` sorts after every character that can follow in a name.
         let range = |it: &Foreign| match it.is_whole() {
             true => format!("{:08X}-{}G", it.timeline().0, it.last),
@@ -86,7 +85,7 @@ impl Action {
 
 /// Makes a recovery's `restore_command` treat these segments as absent. PostgreSQL cannot tell them from its own history's.
 #[must_use]
-pub fn without(barred: &[Foreign], restore_command: &str) -> String {
+pub(crate) fn without(barred: &[Foreign], restore_command: &str) -> String {
     let checks = barred.iter().map(|Foreign { first, last, .. }| {
         format!(r#"(LC_ALL=C; [ {first} ">" %f ] || [ %f ">" {last} ]) || exit 1; "#)
     });
@@ -95,7 +94,7 @@ pub fn without(barred: &[Foreign], restore_command: &str) -> String {
 
 /// Waits until the script is not storing this WAL file, and keeps it from doing so until the result is dropped. Two programs would write to one
 /// temporary file in the repository, and with encryption each writes other bytes.
-pub async fn lock(wal: &Path) -> Option<File> {
+pub(crate) async fn lock(wal: &Path) -> Option<File> {
     const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
     // NFS grants this lock only on a file that is open for writing.
@@ -266,7 +265,7 @@ mod tests {
         .unwrap();
         let strict =
             r#"function [ { [[ $2 != ">" ]] || echo "${LC_ALL:-other}"; builtin [ "$@"; }"#;
-        let limited = crate::postgres::files::newer_history::limited("true");
+        let limited = howdah_postgres::files::newer_history::limited("true");
         for script in [
             SCRIPT.1,
             &without(&[Foreign::whole(Timeline(2))], "true"),

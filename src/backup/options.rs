@@ -4,10 +4,11 @@
 
 use std::path::{Path, PathBuf};
 
+use howdah_config::backup::{Backup, Location, Repository, Stanza};
+use howdah_config::restore::Restore;
+use howdah_view::backups::inventory::BackupInfo;
+
 use super::gate;
-use super::inventory::BackupInfo;
-use crate::config::backup::{Backup, Location, Repository, Stanza};
-use crate::config::restore::Restore;
 
 /// The directory beside the data directory in which this member keeps its files for pgBackRest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +20,7 @@ impl WorkDirectory {
     pub fn of(data_dir: &Path) -> WorkDirectory {
         let mut name = data_dir.file_name().unwrap_or_default().to_owned();
         name.push(".pgbackrest");
-        WorkDirectory(crate::config::parent_of(data_dir).join(name))
+        WorkDirectory(howdah_config::parent_of(data_dir).join(name))
     }
 
     #[must_use]
@@ -34,13 +35,13 @@ impl WorkDirectory {
 
     /// The configuration file for backups before the cutover of a move.
     #[must_use]
-    pub fn move_configuration(&self) -> PathBuf {
+    pub(crate) fn move_configuration(&self) -> PathBuf {
         self.0.join("move.conf")
     }
 
     /// The file that names the stanza while such a backup runs.
     #[must_use]
-    pub fn move_stanza(&self) -> PathBuf {
+    pub(crate) fn move_stanza(&self) -> PathBuf {
         self.0.join("move-stanza")
     }
 
@@ -75,7 +76,7 @@ pub fn configuration(backup: &Backup, data_dir: &Path) -> String {
 
 /// The configuration file for a restore from another cluster's backups.
 #[must_use]
-pub fn source_configuration(restore: &Restore, data_dir: &Path) -> String {
+pub(crate) fn source_configuration(restore: &Restore, data_dir: &Path) -> String {
     file(&restore.from, &restore.stanza, data_dir, &[])
 }
 
@@ -216,7 +217,7 @@ impl Address {
     }
 
     #[must_use]
-    pub fn with_stanza(&self, stanza: &str) -> Address {
+    pub(crate) fn with_stanza(&self, stanza: &str) -> Address {
         Address {
             configuration: self.configuration.clone(),
             stanza: stanza.to_owned(),
@@ -256,14 +257,14 @@ impl Address {
 
     /// The `restore_command` for a server that runs on another directory than the member's data directory. pgBackRest must be given that path.
     #[must_use]
-    pub fn restore_command_at(&self, data_dir: &Path) -> String {
+    pub(crate) fn restore_command_at(&self, data_dir: &Path) -> String {
         let place = quoted(&format!("--pg1-path={}", text(data_dir))).replace('%', "%%");
         recovering(&format!("{} {place} archive-get", self.in_postgresql()))
     }
 
     /// The `archive_command` for a server that runs on another directory than the member's data directory.
     #[must_use]
-    pub fn archive_command_at(&self, data_dir: &Path) -> String {
+    pub(crate) fn archive_command_at(&self, data_dir: &Path) -> String {
         let place = quoted(&format!("--pg1-path={}", text(data_dir))).replace('%', "%%");
         self.archiving(&format!("{place} archive-push"))
     }
@@ -328,7 +329,7 @@ impl Address {
 
 /// From 2.55 on, pgBackRest refuses a backup that is not in the history of the latest timeline, such as one that an earlier restore has
 /// left behind. This option turns the check off. It also makes pgBackRest write recovery settings, which the agent replaces with its own.
-pub const CURRENT_TIMELINE_OPTION: &str = "--target-timeline=current";
+pub(crate) const CURRENT_TIMELINE_OPTION: &str = "--target-timeline=current";
 
 /// Builds a recovery's `restore_command` from the command `get`.
 ///
@@ -362,10 +363,12 @@ fn quoted(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::config::{Config, FakeEnvironment};
-    use crate::types::WallTime;
     use std::os::unix::fs::PermissionsExt as _;
+
+    use howdah_config::{Config, FakeEnvironment};
+    use howdah_core::types::WallTime;
+
+    use super::*;
 
     fn backup(more: &[(&str, &str)]) -> Backup {
         let mut variables = vec![("PATRONI_SCOPE", "demo")];
@@ -443,9 +446,9 @@ mod tests {
             ..BackupInfo::full("20260301-010000F", WallTime(0))
         };
         let command = Address::of(&backup, data_dir).restore(&made, data_dir);
-        let words = crate::config::words::shell_split(&command).unwrap();
+        let words = howdah_config::words::shell_split(&command).unwrap();
         assert_eq!(words[..2], ["/bin/sh", "-c"]);
-        let inner = crate::config::words::shell_split(&words[2]).unwrap();
+        let inner = howdah_config::words::shell_split(&words[2]).unwrap();
         assert_eq!(
             inner,
             [

@@ -14,21 +14,23 @@ use std::process::Stdio;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use howdah_config::Backup;
+use howdah_config::env::inherited;
+use howdah_config::restore::Restore;
+use howdah_core::secret::Secret;
+use howdah_postgres::Settings;
+use howdah_postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
+use howdah_postgres::process::output::in_message;
+use howdah_postgres::process::pidfile::PidFile;
+use howdah_postgres::process::priority;
+use howdah_postgres::wal::if_present;
+use howdah_view::backups::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
+use howdah_view::backups::replica::{self, Files, Server};
 use tokio::process::Command;
 
-use crate::config::env::inherited;
-use crate::config::restore::Restore;
-use crate::config::{Backup, Secret};
 use crate::gate;
-use crate::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
 use crate::options::{self, Address, PROGRAM, WorkDirectory};
-use crate::postgres::Settings;
-use crate::postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
-use crate::postgres::process::output::in_message;
-use crate::postgres::process::pidfile::PidFile;
-use crate::postgres::process::priority;
-use crate::postgres::wal::if_present;
-use crate::replica::{self, Files, Server};
+
 pub(crate) use left_out_note::LeftOutNote;
 pub(crate) use own_file::OwnFile;
 
@@ -124,7 +126,7 @@ pub fn place(path: &Path, text: &str) -> io::Result<()> {
     create_directory(dir)?;
     // Write a temporary file and rename it, because the archiver may read the file at any moment.
     let draft = path.with_extension("conf.new");
-    crate::support::durable::replace(path, &draft, 0o600, text.as_bytes())
+    howdah_support::durable::replace(path, &draft, 0o600, text.as_bytes())
 }
 
 /// Removes pgBackRest's configuration file, and so the secrets in it.
@@ -674,7 +676,7 @@ fn error_summary(said: &str) -> String {
     // A refused request is followed by its headers and the whole response.
     let mut text = (text.join("; ")).replacen(
         "; *** ",
-        &format!("{}*** ", crate::support::causes::PRINTED),
+        &format!("{}*** ", howdah_support::causes::PRINTED),
         1,
     );
     if text.contains("'sftp' is not allowed") {
@@ -692,8 +694,9 @@ fn error_summary(said: &str) -> String {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use howdah_config::{Config, FakeEnvironment};
+
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
 
     #[test]
     fn the_configuration_is_for_nobody_else() {

@@ -2,17 +2,16 @@
 //! does not matter, and a missed backup is made later.
 
 use chrono::{DateTime, Duration, TimeZone};
-
-use super::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
-use super::timelines::Incarnation;
-use crate::cluster::Primaries;
-use crate::config::Backup;
-use crate::config::backup::Schedule;
-use crate::types::WallTime;
+use howdah_config::Backup;
+use howdah_config::backup::Schedule;
+use howdah_core::cluster::Primaries;
+use howdah_core::types::WallTime;
+use howdah_view::backups::inventory::{BackupInfo, Inventory, Kind, Part, Repository};
+use howdah_view::backups::timelines::Incarnation;
 
 /// The next backup and its time. A time in the past means at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Due<Z: TimeZone> {
+pub(crate) struct Due<Z: TimeZone> {
     /// When the backup becomes due.
     pub at: DateTime<Z>,
     pub kind: Kind,
@@ -24,7 +23,11 @@ pub struct Due<Z: TimeZone> {
 /// that predates the restore. The same goes for a gap in the archive. A cluster that had backups before an upgrade or a fork gets one after it, even
 /// without a schedule.
 #[must_use]
-pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>) -> Option<Due<Z>> {
+pub(crate) fn next<Z: TimeZone>(
+    backup: &Backup,
+    there: &Repository,
+    now: &DateTime<Z>,
+) -> Option<Due<Z>> {
     let made = there.backups();
     if made.is_empty() && there.parts.iter().any(|part| !part.backups.is_empty()) {
         return Some(Due {
@@ -62,7 +65,7 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
 /// Whether the cluster has discarded its WAL as a presumed copy, and this repository has no backup from after that. A full one is then due, even
 /// without a schedule.
 #[must_use]
-pub fn follows_dropped_wal(primaries: &Primaries, there: &Repository) -> bool {
+pub(crate) fn follows_dropped_wal(primaries: &Primaries, there: &Repository) -> bool {
     let fork = primaries.fork.as_ref().filter(|it| it.has_dropped_wal);
     let left = fork.and_then(|it| it.after.as_ref()).zip(there.present());
     left.is_some_and(|((data, timeline), part)| {
@@ -80,7 +83,7 @@ fn is_before(last: &BackupInfo, incarnation: &Incarnation) -> bool {
 
 /// When the next trial restore is due. Returns `None` if trials are not scheduled or there is no backup.
 #[must_use]
-pub fn next_trial<Z: TimeZone>(
+pub(crate) fn next_trial<Z: TimeZone>(
     backup: &Backup,
     made: &[&BackupInfo],
     now: &DateTime<Z>,
@@ -106,7 +109,7 @@ fn last_trial<'a>(made: impl Iterator<Item = &'a BackupInfo>) -> Option<WallTime
 
 /// The backup for the next trial restore: the newest one in the repository that has gone longest without a trial.
 #[must_use]
-pub fn backup_for_trial(inventory: &Inventory) -> Option<&BackupInfo> {
+pub(crate) fn backup_for_trial(inventory: &Inventory) -> Option<&BackupInfo> {
     let repositories = inventory.repositories.iter();
     let filled = repositories.filter(|it| !it.backups().is_empty());
     filled
@@ -116,7 +119,11 @@ pub fn backup_for_trial(inventory: &Inventory) -> Option<&BackupInfo> {
 
 /// The kind of backup to make at the time `at`.
 #[must_use]
-pub fn kind<Z: TimeZone>(full: Option<&Schedule>, made: &[BackupInfo], at: &DateTime<Z>) -> Kind {
+pub(crate) fn kind<Z: TimeZone>(
+    full: Option<&Schedule>,
+    made: &[BackupInfo],
+    at: &DateTime<Z>,
+) -> Kind {
     let Some(last) = made.iter().rev().find(|made| made.kind == Kind::Full) else {
         return Kind::Full;
     };
@@ -134,7 +141,7 @@ fn in_zone<Z: TimeZone>(at: WallTime, like: &DateTime<Z>) -> Option<DateTime<Z>>
 /// How many full backups a repository keeps once a backup of this kind has been made. The count includes the last one before the period that must be
 /// restorable, because the start of that period depends on it.
 #[must_use]
-pub fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u32 {
+pub(crate) fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u32 {
     let since = now.0 - Duration::days(i64::from(backup.keep_days)).num_milliseconds();
     // pgBackRest counts the backups of all major versions.
     let all = there.parts.iter().flat_map(|part| &part.backups);
@@ -165,7 +172,7 @@ pub fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u
 
 /// Whether the next backup may build on the last one, which pgBackRest takes for this cluster's.
 #[must_use]
-pub fn has_base(there: &Repository) -> bool {
+pub(crate) fn has_base(there: &Repository) -> bool {
     let all = there.present().map(Part::all_backups).unwrap_or_default();
     let set = all.iter().rposition(|made| made.kind == Kind::Full);
     set.is_some_and(|at| {
@@ -178,7 +185,7 @@ pub fn has_base(there: &Repository) -> bool {
 /// The backups to remove so that `kept` full ones remain besides those that are exempt from expiry, or `None` if there is none of those. pgBackRest
 /// removes the backups that depend on one along with it.
 #[must_use]
-pub fn expired(there: &Repository, kept: u32) -> Option<Vec<&BackupInfo>> {
+pub(crate) fn expired(there: &Repository, kept: u32) -> Option<Vec<&BackupInfo>> {
     let all: Vec<&BackupInfo> = there.parts.iter().flat_map(Part::all_backups).collect();
     let sets: Vec<&[&BackupInfo]> = all.chunk_by(|_, next| next.kind != Kind::Full).collect();
     let old = &sets[..sets
@@ -201,11 +208,12 @@ pub fn expired(there: &Repository, kept: u32) -> Option<Vec<&BackupInfo>> {
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::{Config, FakeEnvironment};
+    use howdah_core::types::Timeline;
+    use howdah_core::types::history::parse_history;
+    use howdah_view::backups::inventory::Part;
+
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
-    use crate::inventory::Part;
-    use crate::types::Timeline;
-    use crate::types::history::parse_history;
 
     fn backup(more: &[(&str, &str)]) -> Backup {
         let mut variables = vec![
@@ -353,7 +361,7 @@ mod tests {
             is_kept: label == "2F",
             ..BackupInfo::full(label, WallTime(0))
         };
-        let part = crate::inventory::Part {
+        let part = howdah_view::backups::inventory::Part {
             backups: ["1F", "1I", "2F", "2I", "2J", "3F", "4F", "4I"]
                 .map(made)
                 .to_vec(),
@@ -378,7 +386,7 @@ mod tests {
             ("PATRONI_BACKUP_REPOSITORY", "/b"),
         ];
         let loaded =
-            crate::config::Config::load(None, &crate::config::FakeEnvironment::new(&variables));
+            howdah_config::Config::load(None, &howdah_config::FakeEnvironment::new(&variables));
         let backup = Backup {
             keep: 2,
             keep_days: 0,
@@ -391,7 +399,7 @@ mod tests {
                     ..BackupInfo::full("F", WallTime(0))
                 })
                 .to_vec();
-            let parts = vec![crate::inventory::Part {
+            let parts = vec![howdah_view::backups::inventory::Part {
                 backups,
                 ..Default::default()
             }];

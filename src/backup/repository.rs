@@ -1,7 +1,7 @@
 //! Reads what a stanza's repositories hold, and the files that Howdah keeps there.
 
-pub mod commits;
-pub mod gaps;
+pub(crate) mod commits;
+pub(crate) mod gaps;
 pub(crate) mod history_cache;
 pub(crate) mod restore_dates;
 pub(crate) mod saved_configuration;

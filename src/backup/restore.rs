@@ -9,7 +9,7 @@ pub(crate) mod history_file;
 pub mod lost_cluster;
 pub mod new_cluster;
 pub(crate) mod new_timeline;
-pub mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod scratch;
 pub mod source;
 pub mod undo;

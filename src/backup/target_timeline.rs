@@ -5,20 +5,20 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::restore::{Restore, Target, TargetTimeline};
-use crate::inventory::{BackupInfo, Part};
-use crate::misnumbered::Misnumbered;
-use crate::stanza::branch::{Branch, Foreign};
-use crate::stanza::succession::{self, Evidence, LastCommit};
-use crate::timelines::{Cause, Incarnation, Tree};
-use crate::timestamps;
-use crate::types::history::HistoryEntry;
-use crate::types::{Segment, Timeline};
-use crate::wal::history::{Layout, Lineage};
+use howdah_config::restore::{Restore, Target, TargetTimeline};
+use howdah_core::stanza::branch::{Branch, Foreign};
+use howdah_core::stanza::succession::{self, Evidence, LastCommit};
+use howdah_core::timestamps;
+use howdah_core::types::history::HistoryEntry;
+use howdah_core::types::{Segment, Timeline};
+use howdah_core::wal::history::{Layout, Lineage};
+use howdah_view::backups::inventory::{BackupInfo, Part};
+use howdah_view::backups::misnumbered::Misnumbered;
+use howdah_view::backups::timelines::{Cause, Incarnation, Tree};
 
 /// The history that a restore follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Followed<'a> {
+pub(crate) enum Followed<'a> {
     /// A period of the owner's history.
     Incarnation(&'a Incarnation),
     /// The history of a timeline that the user has named, whoever wrote it.
@@ -41,7 +41,7 @@ pub enum NoTimeline {
 ///
 /// # Errors
 /// Fails if the archive does not show which history is meant.
-pub fn choose<'a>(restore: &Restore, part: &'a Part) -> Result<Followed<'a>, NoTimeline> {
+pub(crate) fn choose<'a>(restore: &Restore, part: &'a Part) -> Result<Followed<'a>, NoTimeline> {
     // Whoever names a backup of another history means that history.
     let stray = (part.strays.iter()).find(|it| Some(&it.label) == restore.backup.as_ref());
     let named = restore.timeline.number().or(stray.map(|it| it.timeline));
@@ -111,7 +111,7 @@ fn incarnation_of_target<'a>(restore: &Restore, part: &'a Part) -> Option<&'a In
 /// Returns the restore as it must be given to PostgreSQL when it starts from this backup. The timeline is pinned, because newer ones may exist by the
 /// time PostgreSQL looks for the latest.
 #[must_use]
-pub fn with_pinned_timeline(
+pub(crate) fn with_pinned_timeline(
     restore: &Restore,
     made: &BackupInfo,
     incarnation: Option<&Incarnation>,
@@ -138,7 +138,7 @@ pub fn with_pinned_timeline(
 }
 
 /// What has been read of one archive.
-pub struct Archive<'a> {
+pub(crate) struct Archive<'a> {
     pub tree: &'a Tree,
     /// The owner's history according to the stanza's record.
     pub branch: Option<&'a Branch>,
@@ -153,7 +153,7 @@ pub struct Archive<'a> {
 
 /// What has to be read before the history can be traced. Every file costs a request, so none is read in advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Missing {
+pub(crate) enum Missing {
     History(Timeline),
     LastCommit(Segment),
 }
@@ -162,7 +162,7 @@ pub enum Missing {
 ///
 /// # Errors
 /// Names the next file that `archive` lacks.
-pub fn trace_history(archive: &Archive<'_>, part: &Part) -> Result<Part, Missing> {
+pub(crate) fn trace_history(archive: &Archive<'_>, part: &Part) -> Result<Part, Missing> {
     let mut part = part.clone();
     part.foreign = archive
         .branch
@@ -206,7 +206,7 @@ pub fn trace_history(archive: &Archive<'_>, part: &Part) -> Result<Part, Missing
     Ok(part)
 }
 
-/// Notes a [misnumbered](crate::misnumbered) restore in a part whose history has been traced. `foreign` has the lineages of its foreign timelines.
+/// Notes a [misnumbered](howdah_view::backups::misnumbered) restore in a part whose history has been traced. `foreign` has the lineages of its foreign timelines.
 fn note_misnumbered(part: &mut Part, foreign: &BTreeMap<Timeline, Lineage>) {
     part.misnumbered = part.incarnations.iter().rev().find_map(|incarnation| {
         let (restored, at) = (incarnation.restore()?.1, incarnation.abandoned_at()?);

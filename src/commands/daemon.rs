@@ -13,11 +13,11 @@ use std::sync::Mutex;
 
 use clap::Parser;
 use clap::error::ErrorKind;
+use howdah_config::{Environment, sample, variables};
+use howdah_core::cluster::CONTRACT_VERSION;
+use howdah_ctl::Screen;
+use howdah_support::build::{VERSION, commit};
 
-use crate::cluster::CONTRACT_VERSION;
-use crate::commands::ctl::Screen;
-use crate::config::{Environment, sample, variables};
-use crate::support::build::{VERSION, commit};
 use validate::Probes;
 
 /// What a command line asks for.
@@ -291,10 +291,11 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::sync::Arc;
 
+    use howdah_config::{FakeEnvironment, HostPort, yaml};
+    use howdah_core::types::PgVersion;
+    use howdah_postgres::Settings;
+
     use super::*;
-    use crate::config::{FakeEnvironment, HostPort, yaml};
-    use crate::postgres::Settings;
-    use crate::types::PgVersion;
 
     fn asked(words: &[&str]) -> Request {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();

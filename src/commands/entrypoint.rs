@@ -7,11 +7,10 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use howdah_config::dynamic::CONTROLLED_PARAMETERS;
+use howdah_config::variables::PARAMETER_PREFIX;
+use howdah_config::{Fault, SERVER_OPTIONS, TEST_CLUSTER_MEMBERS, env};
 use serde_json::{Map, Value};
-
-use crate::config::dynamic::CONTROLLED_PARAMETERS;
-use crate::config::variables::PARAMETER_PREFIX;
-use crate::config::{Fault, SERVER_OPTIONS, TEST_CLUSTER_MEMBERS, env};
 
 /// What to run.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::Settings;
-use crate::clock;
-use crate::config::address::local_host;
-use crate::peers::{ClientSettings, tls};
+use howdah_api::ApiSettings;
+use howdah_config::address::local_host;
+use howdah_peers::{ClientSettings, Verify, tls};
+use howdah_support::clock;
 
 /// Time for connecting, and for each read and write.
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(3);
@@ -19,7 +19,7 @@ pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// Fails if the node does not count as healthy, with the reason for the user. The caller exits with 1.
-pub fn run(settings: &Settings, endpoint: &str) -> Result<(), String> {
+pub fn run(settings: &ApiSettings, endpoint: &str) -> Result<(), String> {
     let (host, port) = local_address(&settings.listen)
         .ok_or_else(|| format!("{:?} is not host:port (restapi.listen)", settings.listen))?;
     let context = |error: std::io::Error| format!("REST API on {host}:{port}: {error}");
@@ -112,7 +112,7 @@ pub(crate) fn local_address(listen: &str) -> Option<(String, u16)> {
     Some((host.to_owned(), port.parse().ok()?))
 }
 
-fn ask(stream: TcpStream, settings: &Settings, endpoint: &str) -> std::io::Result<String> {
+fn ask(stream: TcpStream, settings: &ApiSettings, endpoint: &str) -> std::io::Result<String> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let request = format!("GET /{endpoint} HTTP/1.0\r\nConnection: close\r\n\r\n");
@@ -121,7 +121,7 @@ fn ask(stream: TcpStream, settings: &Settings, endpoint: &str) -> std::io::Resul
     }
     // Our own certificate need not name the loopback address.
     let client = ClientSettings {
-        verify: crate::peers::Verify::Nothing,
+        verify: Verify::Nothing,
         ..settings.client.clone()
     };
     let config = tls::client_config(&client).map_err(std::io::Error::other)?;
@@ -182,9 +182,9 @@ mod tests {
             ("", false),
         ] {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            let settings = Settings {
+            let settings = ApiSettings {
                 listen: listener.local_addr().unwrap().to_string(),
-                ..Settings::default()
+                ..ApiSettings::default()
             };
             let server = std::thread::spawn(move || {
                 let (mut stream, _) = listener.accept().unwrap();
@@ -206,9 +206,9 @@ mod tests {
     #[test]
     fn nobody_listens() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let settings = Settings {
+        let settings = ApiSettings {
             listen: listener.local_addr().unwrap().to_string(),
-            ..Settings::default()
+            ..ApiSettings::default()
         };
         drop(listener);
         assert!(run(&settings, "liveness").is_err());

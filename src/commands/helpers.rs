@@ -8,8 +8,8 @@ mod wale;
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
-use crate::config::Environment;
-use crate::support::printable;
+use howdah_config::Environment;
+use howdah_support::printable;
 
 /// One of the programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

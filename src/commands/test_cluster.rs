@@ -24,13 +24,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use clap::Parser as _;
+use howdah_config::{Environment, Faults, TEST_CLUSTER_DIR, TEST_CLUSTER_FILE};
+use howdah_support::listen;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::entrypoint;
-use crate::config::{Environment, Faults, TEST_CLUSTER_DIR, TEST_CLUSTER_FILE};
-use crate::init;
-use crate::support::listen;
-
 use arguments::{Arguments, Command, Start};
 use directory::Directory;
 use process::Log;
@@ -44,7 +42,7 @@ use variables::Variables;
 pub fn main(
     words: &[OsString],
     environment: &dyn Environment,
-    container: Option<&init::Container>,
+    container: Option<&howdah_init::Container>,
 ) -> anyhow::Result<u8> {
     let words = [&[OsString::from("cluster")], words].concat();
     let arguments = match Arguments::try_parse_from(&words) {
@@ -99,7 +97,10 @@ fn add_server_settings(
 }
 
 /// Returns the directory in which the cluster is kept, or `None` for a temporary one.
-fn place(start: &Start, container: Option<&init::Container>) -> anyhow::Result<Option<PathBuf>> {
+fn place(
+    start: &Start,
+    container: Option<&howdah_init::Container>,
+) -> anyhow::Result<Option<PathBuf>> {
     let Some(container) = container else {
         return Ok(start.directory.clone());
     };
@@ -119,7 +120,7 @@ async fn run(
     directory: Option<PathBuf>,
     members: usize,
     mut variables: Variables,
-    container: Option<&init::Container>,
+    container: Option<&howdah_init::Container>,
 ) -> anyhow::Result<u8> {
     let stop_signal = stop_signal()?;
     let address = variables.control.to_string();
@@ -199,6 +200,6 @@ fn say(text: &str) {
     let _ = writeln!(
         std::io::stdout(),
         "{}",
-        crate::support::printable::on_terminal(text)
+        howdah_support::printable::on_terminal(text)
     );
 }

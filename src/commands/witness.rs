@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
-use crate::config::{Config, Environment};
+use howdah_config::{Config, Environment};
 
 /// Runs the witness until SIGTERM or SIGINT. SIGHUP reloads the log settings.
 ///
 /// # Errors
-/// Fails with [`crate::config::Faults`] if the configuration is invalid, and with another error if the node cannot start.
+/// Fails with [`howdah_config::Faults`] if the configuration is invalid, and with another error if the node cannot start.
 #[cfg(feature = "raft")]
 pub fn main(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
-    use crate::config::{DcsSection, Fault, Faults, Purpose};
-    use crate::stores::raft;
+    use howdah_config::{DcsSection, Fault, Faults, Purpose};
+    use howdah_stores::raft;
     use tokio::signal::unix::{SignalKind, signal};
 
     let mut loaded = Config::load_for(Purpose::Client, path, environment)?;
@@ -35,13 +35,13 @@ pub fn main(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Resul
         )])
         .into());
     }
-    let _log = crate::support::telemetry::install(
-        &crate::support::telemetry::Settings::from_config(&loaded.config.log),
+    let _log = howdah_support::telemetry::install(
+        &howdah_support::telemetry::LogSettings::from_config(&loaded.config.log),
     )?;
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    let settings = raft::Settings::from_section(section, address, "");
+    let settings = raft::NodeSettings::from_section(section, address, "");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -67,7 +67,7 @@ pub fn main(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Resul
 }
 
 #[cfg(feature = "raft")]
-fn reload(loaded: &mut crate::config::Loaded) {
+fn reload(loaded: &mut howdah_config::Loaded) {
     match loaded.reload() {
         Ok(new) => *loaded = new,
         Err(faults) => {
@@ -75,8 +75,8 @@ fn reload(loaded: &mut crate::config::Loaded) {
             return;
         }
     }
-    let log = crate::support::telemetry::Settings::from_config(&loaded.config.log);
-    match crate::support::telemetry::apply(&log) {
+    let log = howdah_support::telemetry::LogSettings::from_config(&loaded.config.log);
+    match howdah_support::telemetry::apply(&log) {
         Ok(()) => tracing::info!("the log settings were reloaded; other settings need a restart"),
         Err(error) => tracing::error!("the log settings are unchanged: {error:#}"),
     }
@@ -88,9 +88,10 @@ fn reload(loaded: &mut crate::config::Loaded) {
 /// Returns a message for the user if no witness is configured or it does not answer.
 #[cfg(feature = "raft")]
 pub fn check(config: &Config) -> Result<(), String> {
+    use howdah_config::DcsSection;
+    use howdah_stores::raft;
+
     use crate::commands::healthcheck;
-    use crate::config::DcsSection;
-    use crate::stores::raft;
 
     let DcsSection::Raft(section) = &config.dcs else {
         return Err("no witness either".to_owned());
@@ -130,8 +131,9 @@ pub fn main(_path: Option<&Path>, _environment: &dyn Environment) -> anyhow::Res
 
 #[cfg(all(test, feature = "raft"))]
 mod tests {
+    use howdah_config::{FakeEnvironment, Faults};
+
     use super::*;
-    use crate::config::{FakeEnvironment, Faults};
 
     #[test]
     fn a_voter_needs_others() {
@@ -147,8 +149,8 @@ mod tests {
 
     #[test]
     fn a_witness_is_well_when_it_answers() {
-        use crate::config::{DcsSection, Purpose};
-        use crate::stores::raft;
+        use howdah_config::{DcsSection, Purpose};
+        use howdah_stores::raft;
 
         let dir = tempfile::tempdir().unwrap();
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -165,7 +167,7 @@ mod tests {
         let DcsSection::Raft(section) = &loaded.config.dcs else {
             panic!("the embedded store");
         };
-        let settings = raft::Settings::from_section(section, &address, "");
+        let settings = raft::NodeSettings::from_section(section, &address, "");
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let witness = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -175,9 +177,9 @@ mod tests {
             let shutdown = async { drop(stopped.await) };
             runtime.block_on(raft::witness(settings, shutdown))
         });
-        let end = crate::clock::now() + std::time::Duration::from_secs(20);
+        let end = howdah_support::clock::now() + std::time::Duration::from_secs(20);
         while let Err(error) = check(&loaded.config) {
-            assert!(crate::clock::now() < end, "{error}");
+            assert!(howdah_support::clock::now() < end, "{error}");
         }
         stop.send(()).unwrap();
         witness.join().unwrap().unwrap();

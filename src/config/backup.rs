@@ -7,9 +7,11 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use howdah_core::secret::Secret;
+use howdah_core::types::Malformed;
+
 use super::reader::Reader;
-use super::{Secret, value};
-use crate::types::Malformed;
+use super::value;
 
 pub use schedule::Schedule;
 

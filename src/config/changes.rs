@@ -1,11 +1,11 @@
 //! Compares a member's cluster-wide variables with the dynamic configuration, and with those of its previous start (docs/operations.md).
 
+use howdah_core::tunables::DECLARATIONS;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::dynamic::{PARAMETER_KEYS, PERMANENT_SLOT_KEYS};
 use super::{env, same_setting, value};
-use crate::tunables::DECLARATIONS;
 
 type Document = Map<String, Value>;
 

@@ -9,11 +9,10 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use howdah_core::secret::Secret;
 use rand::Rng as _;
 use ring::hkdf;
 use sha2::{Digest as _, Sha256};
-
-use super::Secret;
 
 const SALT: &[u8] = b"howdah cluster secret 1";
 const KEY_BYTES: usize = 32;

@@ -9,14 +9,15 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use howdah_core::secret::Secret;
 use serde_json::{Map, Value};
 
 use super::reader::Reader;
 use super::yaml::Written;
-use super::{Application, Authentication, Fault, Secret, env, names, superusers, text, value};
+use super::{Application, Authentication, Fault, env, names, superusers, text, value};
 
 /// The limit on the entries of each section.
-pub const MAX_ENTRIES: usize = 2000;
+pub(crate) const MAX_ENTRIES: usize = 2000;
 /// PostgreSQL cuts a longer name short.
 const MAX_NAME_BYTES: usize = 63;
 
@@ -38,7 +39,7 @@ const DATABASE_KEYS: [&str; 5] = ["owner", "extensions", "locale", "icu_locale",
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Declared {
-    pub roles: List<Role>,
+    pub roles: List<DeclaredRole>,
     pub databases: List<Database>,
     /// Why entries are skipped.
     pub faults: Vec<Fault>,
@@ -79,7 +80,7 @@ impl<T> List<T> {
 
 /// An attribute that is `None` gets its default in a new role, and stays as it is in an existing one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Role {
+pub struct DeclaredRole {
     pub password: Option<Password>,
     pub login: Option<bool>,
     pub createdb: Option<bool>,
@@ -144,7 +145,7 @@ pub(crate) fn read(
     }
 }
 
-fn role(entry: &Entry<'_>, is_reserved: impl Fn(&str) -> bool) -> Result<Role, String> {
+fn role(entry: &Entry<'_>, is_reserved: impl Fn(&str) -> bool) -> Result<DeclaredRole, String> {
     if is_reserved(entry.name) {
         return Err(
             "is the superuser or one of Howdah's own roles; choose another name".to_owned(),
@@ -175,7 +176,7 @@ fn role(entry: &Entry<'_>, is_reserved: impl Fn(&str) -> bool) -> Result<Role, S
         (text, None) => text,
     };
     let limit = |given: &Value| i32::try_from(value::parse_int(given, None)?).ok();
-    Ok(Role {
+    Ok(DeclaredRole {
         password: password.map(self::password).transpose()?,
         login: entry.get("login", "true or false", value::parse_bool)?,
         createdb: entry.get("createdb", "true or false", value::parse_bool)?,

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::types::PgVersion;
 use serde_json::{Map, Value, json};
 
 use super::dynamic::{Dynamic, SlotKind, SynchronousMode};
 use super::{env, value};
-use crate::types::PgVersion;
 
 type Document = Map<String, Value>;
 

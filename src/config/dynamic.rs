@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use howdah_core::cluster::CrossSite;
+use howdah_core::lease::MIN_SILENCE_FAILOVER_TIMEOUT;
+use howdah_core::tunables::{Scalar, Tunables};
+use howdah_core::types::MemberName;
 use serde_json::{Map, Value, json};
-
-use crate::cluster::CrossSite;
-use crate::tunables::{Scalar, Tunables};
 
 use super::masking;
 use super::{sites, value};
@@ -56,12 +57,12 @@ pub(super) const PARAMETER_KEYS: [&str; 4] = [
 ];
 
 /// The key of a permanent slot that records who made it.
-pub const MADE_BY: &str = "made_by";
+pub(crate) const MADE_BY: &str = "made_by";
 /// The value of [`MADE_BY`] for a slot that a user made.
-pub const MADE_BY_USER: &str = "user";
+pub(crate) const MADE_BY_USER: &str = "user";
 
 /// The keys under which a document may list its permanent slots. The first one that is not empty counts.
-pub const PERMANENT_SLOT_KEYS: [&str; 3] =
+pub(crate) const PERMANENT_SLOT_KEYS: [&str; 3] =
     ["permanent_replication_slots", "permanent_slots", "slots"];
 
 /// Why a document is not accepted.
@@ -439,7 +440,7 @@ impl<'a> LenientReader<'a> {
             "fast_failover_timeout" => (MIN_FAST_FAILOVER_MILLIS, ""),
             "stall_failover_timeout" if given > 0 => (MIN_FAST_FAILOVER_MILLIS, " (milliseconds)"),
             "silence_failover_timeout" if given > 0 => (
-                crate::lease::MIN_SILENCE_FAILOVER_TIMEOUT.as_millis() as i64,
+                MIN_SILENCE_FAILOVER_TIMEOUT.as_millis() as i64,
                 " (milliseconds)",
             ),
             _ => return given,
@@ -552,7 +553,7 @@ impl<'a> LenientReader<'a> {
             return None;
         }
         let slot = text("primary_slot_name")
-            .and_then(|name| crate::types::MemberName::new(name).ok())
+            .and_then(|name| MemberName::new(name).ok())
             .map(|name| name.slot_name());
         let methods = match given.get("create_replica_methods") {
             Some(Value::Array(items)) => items
@@ -650,7 +651,7 @@ mod tests {
         let (dynamic, warnings) = read(json!({}));
         let defaults = Dynamic {
             tunables: Tunables {
-                ttl: crate::lease::DEFAULT_TTL,
+                ttl: howdah_core::lease::DEFAULT_TTL,
                 loop_wait: Duration::from_secs(10),
                 retry_timeout: Duration::from_secs(10),
                 maximum_lag_on_failover: 1_048_576,

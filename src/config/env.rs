@@ -136,7 +136,7 @@ impl Environment for ProcessEnvironment {
     }
 
     fn needs_ipv6(&self, hosts: Vec<String>) -> bool {
-        let own = crate::support::listen::own_addresses().unwrap_or_default();
+        let own = howdah_support::listen::own_addresses().unwrap_or_default();
         let has_ipv6 = own.iter().any(IpAddr::is_ipv6);
         if !has_ipv6 || !own.iter().any(IpAddr::is_ipv4) {
             return has_ipv6;
@@ -629,6 +629,16 @@ pub fn preset(row: &Variable) -> Option<Value> {
         variables::DefaultValue::Is(text) => parse(row.kind, text).ok(),
         _ => None,
     }
+}
+
+/// The file in which OpenSSL looks for authorities.
+pub fn certificate_bundle() -> String {
+    use howdah_tls::system::BUNDLES;
+    let found = BUNDLES
+        .into_iter()
+        .find(|it| std::path::Path::new(it).exists());
+    let named = ProcessEnvironment.variables().remove("SSL_CERT_FILE");
+    named.unwrap_or_else(|| found.unwrap_or(BUNDLES[0]).to_owned())
 }
 
 #[cfg(test)]

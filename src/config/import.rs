@@ -2,13 +2,14 @@
 
 use std::fmt;
 
+use howdah_core::moving::Route;
+use howdah_core::percent;
+use howdah_core::secret::Secret;
 use sha2::{Digest as _, Sha256};
 
 use super::cluster_secret::{KeyUse, hexadecimal};
 use super::reader::Reader;
-use super::{Config, Secret, value};
-use crate::moving::Route;
-use crate::percent;
+use super::{Config, value};
 
 /// The maximum number of parallel connections for an import. Each copies one table.
 const MAX_JOBS: i64 = 64;

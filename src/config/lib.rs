@@ -4,12 +4,9 @@
 //! configuration (the store's `/config`) is [`dynamic::Dynamic`]; `effective` combines both into what PostgreSQL gets.
 //! Nothing here talks to the store or to PostgreSQL.
 
-use howdah_core::{cluster, lease, moving, percent, slots, tunables, types};
-use howdah_member::{clock, mutex, timestamps};
-use howdah_support as support;
-
 pub mod address;
 pub mod backup;
+pub mod certificates;
 pub mod changes;
 pub mod cluster_secret;
 pub mod declared;
@@ -44,7 +41,6 @@ pub mod store_table;
 mod stores;
 pub mod superusers;
 pub mod text;
-pub mod tls;
 mod tuning;
 pub mod user_slots;
 pub mod value;
@@ -55,7 +51,11 @@ pub mod yaml;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use howdah_core::cluster::Tags;
+use howdah_core::types::MemberName;
 use serde_json::{Map, Value};
+
+use reader::Reader;
 
 pub use address::{HostPort, Listen};
 pub use backup::Backup;
@@ -71,10 +71,6 @@ pub use sections::{
     WatchdogMode,
 };
 pub use stores::{Consul, DcsSection, Etcd, Exhibitor, Kubernetes, Raft, TlsFiles, Zookeeper};
-
-use crate::cluster::Tags;
-use crate::types::MemberName;
-use reader::Reader;
 
 /// The name that stands for "no synchronous standby" in strict mode; no member may have it.
 pub const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
@@ -95,41 +91,6 @@ pub const TEST_CLUSTER_MEMBERS: &str = "HOWDAH_CLUSTER_MEMBERS";
 pub const TEST_CLUSTER_DIR: &str = "howdah-cluster";
 /// The file in a test cluster's directory that tells `patronictl` how to reach it.
 pub const TEST_CLUSTER_FILE: &str = "patronictl.yaml";
-
-/// A text that never appears in logs: `Debug` prints `***`.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
-
-impl Secret {
-    #[must_use]
-    pub fn new(text: impl Into<String>) -> Self {
-        Secret(text.into())
-    }
-
-    /// The text itself, for the place that needs it.
-    #[must_use]
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl From<String> for Secret {
-    fn from(text: String) -> Self {
-        Secret(text)
-    }
-}
-
-impl From<&str> for Secret {
-    fn from(text: &str) -> Self {
-        Secret(text.to_owned())
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
 
 /// A raw map of settings; may hold secrets, therefore `Debug` prints only its keys.
 #[derive(Clone, PartialEq, Default)]

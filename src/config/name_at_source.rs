@@ -3,10 +3,10 @@
 //! PostgreSQL tells synchronous standbys apart by that name alone. Under the name of one of the source's own standbys, the standby leader would
 //! confirm commits in its place, and a failover at the source would lose them.
 
+use howdah_core::types::MemberName;
 use serde_json::{Map, Value};
 
 use super::{Config, value};
-use crate::types::MemberName;
 
 /// The key of the dynamic configuration that holds a chosen name.
 pub const KEY: &str = "standby_cluster.application_name";

@@ -5,11 +5,12 @@
 
 use std::path::Path;
 
+use howdah_core::secret::Secret;
 use serde::Deserialize;
 
 use super::env::{self, Environment};
 use super::words::shell_split;
-use super::{Fault, Listen, Secret, server_files};
+use super::{Fault, Listen, server_files};
 
 /// The prefix of the image's variables.
 const PREFIX: &str = "POSTGRES_";

@@ -1,14 +1,15 @@
-//! The section `pooler`: PgBouncer beside a router. `clients/pooler.rs` translates this into PgBouncer's configuration.
+//! The section `pooler`: PgBouncer beside a router. `router/pooler.rs` translates this into PgBouncer's configuration.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use howdah_core::secret::Secret;
 use ring::hmac;
 use serde_json::Value;
 
 use super::cluster_secret::hexadecimal;
 use super::reader::Reader;
-use super::{HostPort, Secret, value};
+use super::{HostPort, value};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pooler {

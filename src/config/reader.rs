@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use howdah_core::secret::Secret;
 use serde_json::{Map, Value};
 
 use super::address::HostPort;
 use super::layers::Layers;
-use super::{Fault, Secret, value};
+use super::{Fault, value};
 
 pub struct Reader<'a> {
     pub layers: &'a Layers,

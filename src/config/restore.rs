@@ -3,12 +3,12 @@
 use std::fmt;
 
 use chrono::{DateTime, FixedOffset};
+use howdah_core::timestamps::{self, Parsed};
+use howdah_core::types::{Lsn, Timeline};
 
 use super::Backup;
 use super::backup::{Repository, Stanza, plain, repository, stanza};
 use super::reader::Reader;
-use crate::timestamps::{self, Parsed};
-use crate::types::{Lsn, Timeline};
 
 /// The source cluster and the point in its history with which a new cluster begins.
 #[derive(Debug, Clone, PartialEq)]

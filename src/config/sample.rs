@@ -5,10 +5,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use howdah_core::lease::DEFAULT_TTL;
+use howdah_core::types::PgVersion;
 use serde_json::{Map, Value, json};
 
 use super::{Environment, Faults, env, value, variables, yaml};
-use crate::types::PgVersion;
 
 /// The placeholder for a value that only the user knows.
 pub const FIXME: &str = "#FIXME";
@@ -129,7 +130,7 @@ pub fn template(environment: &dyn Environment, version: PgVersion) -> Map<String
         "log": {"type": log("type"), "level": log("level"), "traceback_level": log("traceback_level"), "format": log("format"), "max_queue_size": log("max_queue_size")},
         "restapi": {"connect_address": format!("{address}:8008"), "listen": format!("{address}:8008")},
         "bootstrap": {"dcs": {
-            "loop_wait": 10, "retry_timeout": 10, "ttl": crate::lease::DEFAULT_TTL.as_secs(),
+            "loop_wait": 10, "retry_timeout": 10, "ttl": DEFAULT_TTL.as_secs(),
             "postgresql": {
                 "parameters": {
                     "hot_standby": "on", "max_connections": 100, "max_locks_per_transaction": 64, "max_prepared_transactions": 0,

@@ -10,12 +10,13 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use howdah_core::secret::Secret;
 use rand::Rng;
 use rand::distr::Alphanumeric;
 use serde_json::{Map, Value};
 
 use super::superusers::Superusers;
-use super::{BasicAuth, Config, Environment, Secret, parent_of};
+use super::{BasicAuth, Config, Environment, parent_of};
 
 /// Name of the file beside the data directory.
 pub const FILE_NAME: &str = "howdah-secrets.json";
@@ -361,7 +362,7 @@ fn write(path: &Path, passwords: &Map<String, Value>) -> io::Result<()> {
 /// Writes a temporary file and renames it, so that a crash leaves no partial file. Assumes that no other process uses the data directory.
 pub fn place(path: &Path, text: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("json.{}", std::process::id()));
-    crate::support::durable::replace(path, &temporary, 0o600, text)
+    howdah_support::durable::replace(path, &temporary, 0o600, text)
 }
 
 #[cfg(test)]

@@ -4,29 +4,39 @@
 
 mod bootstrap;
 mod log;
+mod postgres;
 mod rest_api;
+mod router;
+mod tags;
+mod watchdog;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
+use howdah_core::secret::Secret;
+use howdah_core::types::MemberName;
 use serde_json::{Map, Value, json};
-use sha2::{Digest as _, Sha256};
+use sha2::Digest as _;
 
+use self::postgres::postgres;
+use self::router::router;
+use self::tags::tags;
+use self::watchdog::watchdog;
 use super::official::OfficialImageSettings;
 use super::reader::Reader;
 use super::{
-    Config, HostPort, Listen, Purpose, RESERVED_NAME, Raw, Secret, Source, env, parent_of, stores,
-    tuning, value, variables,
+    Config, HostPort, Purpose, RESERVED_NAME, Raw, Source, env, stores, tuning, value, variables,
 };
-use crate::cluster::Tags;
-use crate::types::MemberName;
-pub use bootstrap::{Application, Bootstrap};
 use bootstrap::{bootstrap, check_single_bootstrap_method};
 use log::log;
+use rest_api::{basic_auth, rest_api};
+
+pub use self::postgres::{Authentication, Callbacks, Credentials, LocalPostgres};
+pub use self::router::Router;
+pub use self::watchdog::{Watchdog, WatchdogMode};
+pub use bootstrap::{Application, Bootstrap};
 pub use log::{Log, LogFormat, LogLevel};
 pub use rest_api::{BasicAuth, RestApi, ServerTokens, VerifyClient};
-use rest_api::{STATUS_PORT, basic_auth, rest_api};
 
 /// Whether init stops PostgreSQL when the agent misses its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,47 +46,6 @@ pub enum Guard {
     /// Always. An init process is started in front of the agent.
     On,
     Off,
-}
-
-/// Section `router`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Router {
-    /// The address that accepts connections for the primary.
-    pub listen: Option<HostPort>,
-    /// The address that accepts connections for replicas.
-    pub replica_listen: Option<HostPort>,
-    /// How long a connection waits for a server.
-    pub wait: Duration,
-    /// The bytes that a replica may lag and still get connections, or `None` for no limit.
-    pub maximum_lag: Option<u64>,
-    /// Whether connections for replicas go to the primary when no replica is available.
-    pub read_from_primary: bool,
-    /// Whether the encrypted connections of one host all go to the same replica.
-    pub replica_affinity: bool,
-    /// The most clients that may be connected at once.
-    pub max_connections: usize,
-    /// The REST addresses of members, for a router that runs without a member.
-    pub members: Vec<String>,
-    /// The address at which a router without a member reports its status.
-    pub status_listen: Option<HostPort>,
-}
-
-impl Router {
-    /// Whether the router has any address to listen on.
-    #[must_use]
-    pub fn is_wanted(&self) -> bool {
-        self.listen.is_some() || self.replica_listen.is_some()
-    }
-
-    /// The address at which a router without a member reports its status. The default is reachable only from this machine.
-    #[must_use]
-    pub fn status_address(&self) -> HostPort {
-        let own = HostPort {
-            host: "127.0.0.1".to_owned(),
-            port: Some(STATUS_PORT),
-        };
-        self.status_listen.clone().unwrap_or(own)
-    }
 }
 
 /// Section `ctl`. Its credentials and CA certificates default to those of `restapi`.
@@ -93,92 +62,6 @@ pub struct Ctl {
     pub keyfile: Option<PathBuf>,
     /// Password of the key.
     pub keyfile_password: Option<Secret>,
-}
-
-/// One user of PostgreSQL (§3.3).
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Credentials {
-    /// The user name, or `None` for libpq's default.
-    pub username: Option<String>,
-    pub password: Option<Secret>,
-    /// Other connection options by libpq's name: `sslmode`, `sslcert`, …. The code that writes them leaves out those that a version does not support.
-    pub options: BTreeMap<String, String>,
-    pub sslpassword: Option<Secret>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Authentication {
-    pub superuser: Credentials,
-    pub replication: Credentials,
-    /// The user for pg_rewind, or `None` to use the superuser.
-    pub rewind: Option<Credentials>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Callbacks {
-    pub on_start: Option<String>,
-    pub on_stop: Option<String>,
-    pub on_restart: Option<String>,
-    pub on_reload: Option<String>,
-    pub on_role_change: Option<String>,
-}
-
-/// What is local to this node's PostgreSQL. Settings that dynamic configuration can change too are in
-/// [`super::Config::local`] and come out of `effective`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct LocalPostgres {
-    /// Where PostgreSQL listens.
-    pub listen: Listen,
-    /// The address at which others reach PostgreSQL.
-    pub connect_address: HostPort,
-    /// The address of a proxy in front of PostgreSQL.
-    pub proxy_address: Option<HostPort>,
-    pub data_dir: PathBuf,
-    /// Directory of the configuration files.
-    pub config_dir: PathBuf,
-    /// Where this host has the binaries, for when no configuration sets `bin_dir`. `None` means `PATH`.
-    pub host_bin_dir: Option<PathBuf>,
-    /// The directory of the binaries for data of another major version than `bin_dir` serves. It is not configured: the agent finds it.
-    pub programs: Option<PathBuf>,
-    pub pgpass: PathBuf,
-    /// Patroni's default password file, unless `postgresql.pgpass` is set.
-    pub shared_pgpass: Option<PathBuf>,
-    pub authentication: Authentication,
-    /// Whether `secrets` should generate the passwords that are missing.
-    pub generate_passwords: bool,
-}
-
-impl LocalPostgres {
-    /// The directory that holds the data directory; the embedded store and generated passwords live there too.
-    #[must_use]
-    pub fn parent_dir(&self) -> PathBuf {
-        parent_of(&self.data_dir)
-    }
-}
-
-/// Makes a path absolute, so that a later change of the working directory does not affect it. A trailing slash is dropped, because it would hide
-/// that the path is a link.
-fn absolute(path: PathBuf) -> PathBuf {
-    let path = std::path::absolute(&path).unwrap_or(path);
-    path.components().collect()
-}
-
-/// Use of the watchdog device.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WatchdogMode {
-    Off,
-    Automatic,
-    Required,
-}
-
-/// Section `watchdog` (§3.9).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Watchdog {
-    pub mode: WatchdogMode,
-    pub device: PathBuf,
-    /// How many seconds before the end of the `ttl` the watchdog fires, or -1 for half of the `ttl`.
-    pub safety_margin: i64,
-    pub driver: String,
 }
 
 /// Section `citus` (§3.8).
@@ -596,32 +479,6 @@ fn connect_address(
     }
 }
 
-fn router(reader: &mut Reader<'_>) -> Router {
-    let maximum_lag = reader.get("router.maximum_lag").and_then(|given| {
-        let bytes = value::parse_int(given, Some("B")).and_then(|bytes| u64::try_from(bytes).ok());
-        if bytes.is_none() {
-            reader.fault("router.maximum_lag", "is not a number of bytes");
-        }
-        bytes
-    });
-    let listen = reader.address("router.listen");
-    let replica_listen = reader.address("router.replica_listen");
-    let status_listen = reader.address("router.status_listen");
-    Router {
-        listen: listen.map(|address| address.or_port(5000)),
-        replica_listen: replica_listen.map(|address| address.or_port(5001)),
-        wait: reader.seconds("router.wait").unwrap_or_default(),
-        maximum_lag,
-        read_from_primary: reader.boolean("router.read_from_primary").unwrap_or(true),
-        replica_affinity: reader.boolean("router.replica_affinity").unwrap_or(false),
-        max_connections: reader
-            .positive("router.max_connections", 100_000)
-            .unwrap_or(1),
-        members: reader.texts("router.members").unwrap_or_default(),
-        status_listen: status_listen.map(|address| address.or_port(STATUS_PORT)),
-    }
-}
-
 fn ctl(reader: &mut Reader<'_>, restapi: Option<&RestApi>) -> Ctl {
     Ctl {
         authentication: basic_auth(reader, "ctl")
@@ -634,229 +491,6 @@ fn ctl(reader: &mut Reader<'_>, restapi: Option<&RestApi>) -> Ctl {
         keyfile: reader.path("ctl.keyfile"),
         keyfile_password: reader.secret("ctl.keyfile_password"),
     }
-}
-
-fn credentials(reader: &mut Reader<'_>, key: &str) -> Credentials {
-    let mut options = BTreeMap::new();
-    for (option, _) in variables::CONNECTION_OPTIONS {
-        if option != "sslpassword"
-            && let Some(text) = reader.text(&format!("{key}.{option}"))
-        {
-            options.insert(option.to_owned(), text);
-        }
-    }
-    Credentials {
-        username: reader.text(&format!("{key}.username")),
-        password: reader.secret(&format!("{key}.password")),
-        sslpassword: reader.secret(&format!("{key}.sslpassword")),
-        options,
-    }
-}
-
-/// Reads the users, in the current form or the legacy one (§2.4): `postgresql.{superuser,replication,pg_rewind}`.
-fn authentication(reader: &mut Reader<'_>) -> Authentication {
-    let old = !reader.is_given("postgresql.authentication")
-        && ["superuser", "replication", "pg_rewind"]
-            .iter()
-            .any(|user| reader.is_given(&format!("postgresql.{user}")));
-    if old {
-        let superuser = if reader.is_given("postgresql.superuser") {
-            "postgresql.superuser"
-        } else {
-            "postgresql.pg_rewind"
-        };
-        return Authentication {
-            superuser: credentials(reader, superuser),
-            replication: credentials(reader, "postgresql.replication"),
-            rewind: None,
-        };
-    }
-    let key = "postgresql.authentication";
-    let superuser = if !reader.is_given(&format!("{key}.superuser"))
-        && reader.is_given("postgresql.pg_rewind")
-    {
-        "postgresql.pg_rewind".to_owned()
-    } else {
-        format!("{key}.superuser")
-    };
-    let rewind = reader
-        .is_given(&format!("{key}.rewind"))
-        .then(|| credentials(reader, &format!("{key}.rewind")));
-    Authentication {
-        superuser: credentials(reader, &superuser),
-        replication: credentials(reader, &format!("{key}.replication")),
-        rewind,
-    }
-}
-
-/// The default path of the password file. Each data directory has its own, because members of several clusters may share a user's home, and each
-/// replaces the whole file.
-fn own_password_file(home: Option<&str>, data_dir: &Path) -> PathBuf {
-    let digest: [u8; 32] = Sha256::digest(data_dir.as_os_str().as_encoded_bytes()).into();
-    let digest = digest.iter().take(4).map(|byte| format!("{byte:02x}"));
-    let place = home.map_or_else(|| parent_of(data_dir), PathBuf::from);
-    place.join(format!("pgpass-{}", digest.collect::<String>()))
-}
-
-fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres> {
-    let own = host.listen.clone();
-    let own = own.filter(|_| !reader.is_given("postgresql.listen"));
-    let listen = own.or_else(|| {
-        let text = reader.text("postgresql.listen")?;
-        reader.accept("postgresql.listen", text.parse())
-    });
-    let connect = listen.as_ref().and_then(|listen| {
-        let first = listen.addresses.first().cloned().unwrap_or_default();
-        connect_address(
-            reader,
-            "postgresql.connect_address",
-            &first,
-            listen.port,
-            host,
-        )
-    });
-    let proxy_address = reader.address("postgresql.proxy_address");
-    let data_dir = reader.path("postgresql.data_dir");
-    let default = host.pgdata.as_deref().unwrap_or(env::DATA_DIR);
-    let data_dir = absolute(data_dir.unwrap_or_else(|| default.into()));
-    for key in super::dynamic::PARAMETER_KEYS {
-        let key = format!("postgresql.{key}");
-        if reader
-            .get(&key)
-            .is_some_and(|parameters| !parameters.is_object())
-        {
-            reader.fault(&key, format!("{key} is not a dictionary"));
-        }
-    }
-    // These are only checked here. They get their types once the dynamic configuration is known.
-    reader.text("postgresql.config_base_name");
-    reader.path("postgresql.bin_dir");
-    reader.text_map("postgresql.bin_name");
-    reader.text("postgresql.database");
-    let extensions = reader.texts("postgresql.extensions").unwrap_or_default();
-    for complaint in super::extensions::read(&extensions.into()).1 {
-        reader.fault("postgresql.extensions", complaint);
-    }
-    for option in ["use_unix_socket", "use_unix_socket_repl", "use_pg_rewind"] {
-        reader.boolean(&format!("postgresql.{option}"));
-    }
-    Some(LocalPostgres {
-        listen: listen?,
-        connect_address: connect?,
-        proxy_address,
-        config_dir: reader
-            .path("postgresql.config_dir")
-            .map_or_else(|| data_dir.clone(), absolute),
-        host_bin_dir: host.bin_dir.clone(),
-        programs: None,
-        shared_pgpass: (!reader.is_given("postgresql.pgpass"))
-            .then(|| own_password_file(host.home.as_deref(), &data_dir).with_file_name("pgpass")),
-        pgpass: reader
-            .path("postgresql.pgpass")
-            .unwrap_or_else(|| own_password_file(host.home.as_deref(), &data_dir)),
-        authentication: authentication(reader),
-        generate_passwords: false,
-        data_dir,
-    })
-}
-
-fn watchdog(reader: &mut Reader<'_>) -> Watchdog {
-    let word = reader
-        .get("watchdog.mode")
-        .map(|mode| value::text(mode).to_lowercase())
-        .unwrap_or_default();
-    let mode = match word.as_str() {
-        "off" | "disable" | "disabled" | "false" => WatchdogMode::Off,
-        // Patroni treats `on` as off, with a warning. But a user who writes `on` wants the watchdog.
-        "auto" | "automatic" | "true" => WatchdogMode::Automatic,
-        "require" | "required" => WatchdogMode::Required,
-        other => {
-            reader.warnings.push(format!(
-                "watchdog.mode {other:?} is not off, automatic or required; the watchdog is off"
-            ));
-            WatchdogMode::Off
-        }
-    };
-    let driver = reader
-        .text("watchdog.driver")
-        .unwrap_or_else(|| "default".to_owned());
-    if !matches!(driver.as_str(), "default" | "testing") {
-        reader.warnings.push(format!(
-            "watchdog.driver {driver:?} is not known: there is no watchdog device"
-        ));
-    }
-    Watchdog {
-        mode,
-        device: reader
-            .path("watchdog.device")
-            .unwrap_or_else(|| PathBuf::from("/dev/watchdog")),
-        safety_margin: reader
-            .integer("watchdog.safety_margin", -1, i64::MAX)
-            .unwrap_or(5),
-        driver,
-    }
-}
-
-/// Tags (§3.10); unreadable values of known tags are dropped with a warning.
-fn tags(reader: &mut Reader<'_>) -> Tags {
-    let given = value::at(&reader.layers.local, "tags")
-        .and_then(Value::as_object)
-        .cloned()
-        .unwrap_or_default();
-    let mut tags = Tags::default();
-    for (name, given) in given {
-        if given.is_null() {
-            continue;
-        }
-        let boolean = value::parse_bool(&given);
-        let integer = value::parse_int(&given, None);
-        let understood = match name.as_str() {
-            "nofailover" => boolean.map(|value| tags.nofailover = Some(value)).is_some(),
-            "failover_priority" => integer
-                .map(|value| tags.failover_priority = Some(value))
-                .is_some(),
-            "nosync" => boolean.map(|value| tags.nosync = Some(value)).is_some(),
-            "sync_priority" => integer
-                .map(|value| tags.sync_priority = Some(value))
-                .is_some(),
-            "noloadbalance" => boolean.map(|value| tags.noloadbalance = value).is_some(),
-            "clonefrom" => boolean.map(|value| tags.clonefrom = value).is_some(),
-            "nostream" => boolean.map(|value| tags.nostream = value).is_some(),
-            "replicatefrom" if !value::is_truthy(&given) => true,
-            "replicatefrom" => MemberName::new(value::text(&given))
-                .map(|value| tags.replicatefrom = Some(value))
-                .is_ok(),
-            _ => true,
-        };
-        if understood {
-            tags.written.insert(name, given);
-        } else {
-            reader.warnings.push(format!(
-                "tag {name} has the unreadable value {} and is ignored",
-                value::text(&given)
-            ));
-        }
-    }
-    let pairs = [
-        (
-            "nofailover",
-            tags.nofailover,
-            "failover_priority",
-            tags.failover_priority,
-        ),
-        ("nosync", tags.nosync, "sync_priority", tags.sync_priority),
-    ];
-    for (boolean_name, boolean, priority_name, priority) in pairs {
-        if let (Some(boolean), Some(priority)) = (boolean, priority)
-            && boolean == (priority > 0)
-        {
-            let shown = value::text(&Value::Bool(boolean));
-            reader.warnings.push(format!(
-                "Conflicting configuration between {boolean_name}: {shown} and {priority_name}: {priority}. Defaulting to {boolean_name}: {shown}"
-            ));
-        }
-    }
-    tags
 }
 
 /// Only an integer group and a string database count (§2.4).

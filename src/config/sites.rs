@@ -1,6 +1,6 @@
 //! Reads `synchronous_cross_site`.
 
-use crate::cluster::CrossSite;
+use howdah_core::cluster::CrossSite;
 
 /// The values of `synchronous_cross_site`, in the order of [`CROSS_SITE_MODES`].
 pub(super) const CROSS_SITE_WORDS: [&str; 6] = [

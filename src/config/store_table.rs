@@ -32,7 +32,7 @@ macro_rules! stores {
         }),*];
 
         /// The top-level configuration key of each store, in the order of [`STORES`].
-        pub const STORE_SECTIONS: &[&str] = &[$($section),*];
+        pub(crate) const STORE_SECTIONS: &[&str] = &[$($section),*];
     };
 }
 

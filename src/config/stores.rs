@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use howdah_core::percent;
+use howdah_core::secret::Secret;
 use serde_json::{Map, Value};
 
 use super::reader::Reader;
 use super::store_table::{STORE_SECTIONS, STORES, StoreKind};
-use super::{Fault, HostPort, Secret, Source, value};
-use crate::percent;
+use super::{Fault, HostPort, Source, value};
 
 /// The store in use.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,9 +4,8 @@ use std::num::NonZeroU32;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use howdah_core::secret::Secret;
 use ring::{digest, hmac, pbkdf2};
-
-use super::Secret;
 
 /// The superusers who may log in, beginning with the one that initdb created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +64,7 @@ impl Verifier {
 
 /// Whether PostgreSQL would take this text for a SCRAM verifier. It takes any other for a password.
 #[must_use]
-pub fn is_verifier(text: &str) -> bool {
+pub(crate) fn is_verifier(text: &str) -> bool {
     Verifier::parse(text).is_some()
 }
 

@@ -2,6 +2,7 @@ mod official;
 
 use std::time::Duration;
 
+use howdah_core::secret::Secret;
 use serde_json::json;
 
 use super::*;

@@ -4,7 +4,7 @@ use std::io::{Error, ErrorKind, Read};
 use std::path::Path;
 
 /// The most that is read of a file.
-pub const MAX_BYTES: usize = 16 << 20;
+pub(crate) const MAX_BYTES: usize = 16 << 20;
 
 /// The text of a file that a person has written, without its byte-order mark.
 ///

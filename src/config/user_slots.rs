@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::slots::LogicalSlot;
 use serde_json::{Map, Value, json};
 
 use super::dynamic::{MADE_BY, MADE_BY_USER, PERMANENT_SLOT_KEYS};
 use super::value;
-use crate::slots::LogicalSlot;
 
 /// The document with exactly `slots` as its user-made slots, or `None` if it needs no change or its slots are not a map. Entries that an
 /// administrator wrote are kept.

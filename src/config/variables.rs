@@ -92,7 +92,7 @@ pub struct Variable {
 impl Variable {
     /// Whether the variable sets dynamic configuration, which counts only when the cluster is bootstrapped.
     #[must_use]
-    pub fn is_dynamic(&self) -> bool {
+    pub(crate) fn is_dynamic(&self) -> bool {
         self.key.starts_with("bootstrap.dcs")
     }
 
@@ -154,7 +154,7 @@ pub(super) const CONNECTION_OPTIONS: [(&str, &str); 10] = [
 ];
 
 /// Binaries that `postgresql.bin_name` may rename.
-pub const BINARIES: [&str; 7] = [
+pub(crate) const BINARIES: [&str; 7] = [
     "pg_ctl",
     "initdb",
     "pg_controldata",

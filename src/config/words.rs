@@ -1,6 +1,6 @@
 //! Splits a command line that a setting gives as one text.
 
-use crate::types::Malformed;
+use howdah_core::types::Malformed;
 
 /// Splits a configured command as a POSIX shell would: blanks, single and double quotes, backslash. No expansion.
 ///

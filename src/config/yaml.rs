@@ -51,7 +51,7 @@ pub fn parse(text: &str) -> Result<Value, YamlError> {
 ///
 /// # Errors
 /// As for [`parse`].
-pub fn parse_with_keys(text: &str) -> Result<(Value, Vec<Written>), YamlError> {
+pub(crate) fn parse_with_keys(text: &str) -> Result<(Value, Vec<Written>), YamlError> {
     // The text may have a byte-order mark if a shell copied a file into a variable.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut builder = Builder {

@@ -405,7 +405,7 @@ impl Tags {
 
     /// Whether these are the tags of [`Tags::leave_sync`].
     #[must_use]
-    pub fn is_leaving_sync(&self) -> bool {
+    pub(crate) fn is_leaving_sync(&self) -> bool {
         (self.nosync, self.sync_priority) == (Some(true), Some(0))
     }
 }
@@ -569,7 +569,7 @@ pub struct FailoverRequest {
 impl FailoverRequest {
     /// Whether the request says who is to lead, by name or by site.
     #[must_use]
-    pub fn has_target(&self) -> bool {
+    pub(crate) fn has_target(&self) -> bool {
         self.candidate.is_some() || self.site.is_some()
     }
 }

@@ -55,7 +55,7 @@ impl LeaderFailure {
 
     /// Whether arriving WAL disproves it. With the others, some commits may still complete.
     #[must_use]
-    pub fn stops_wal(self) -> bool {
+    pub(crate) fn stops_wal(self) -> bool {
         matches!(self, LeaderFailure::DiskHangs | LeaderFailure::ServerHangs)
     }
 }

@@ -27,14 +27,14 @@ use crate::types::Moment;
 pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 /// With at least this much of the lease left, the agent uses a fast shutdown, which saves the rewind afterwards.
-pub const TIME_FOR_FAST_STOP: Duration = Duration::from_secs(3);
+pub(crate) const TIME_FOR_FAST_STOP: Duration = Duration::from_secs(3);
 /// How long before the lease ends, or the watchdog device fires, the agent turns an unfinished fast shutdown into an immediate one.
-pub const TIME_FOR_IMMEDIATE_STOP: Duration = Duration::from_millis(1500);
+pub(crate) const TIME_FOR_IMMEDIATE_STOP: Duration = Duration::from_millis(1500);
 
 /// How long before its deadline init begins an immediate shutdown (SIGQUIT to the postmaster).
-pub const QUIT_LEAD: Duration = Duration::from_millis(500);
+pub(crate) const QUIT_LEAD: Duration = Duration::from_millis(500);
 /// How long before its deadline init sends SIGKILL to everything that is left.
-pub const KILL_LEAD: Duration = Duration::from_millis(200);
+pub(crate) const KILL_LEAD: Duration = Duration::from_millis(200);
 
 /// The leader's init freezes PostgreSQL this long before the members may replace a silent leader. An overloaded container was seen to run 2.6 s late.
 pub const FREEZE_LEAD: Duration = Duration::from_secs(3);
@@ -71,7 +71,7 @@ pub fn renewal_interval(ttl: Duration, loop_wait: Duration) -> Duration {
 
 /// The age from which a turn renews the lease. Every event causes a turn, and renewing in each turn would cause a new event for all members.
 #[must_use]
-pub fn earliest_renewal(ttl: Duration, loop_wait: Duration) -> Duration {
+pub(crate) fn earliest_renewal(ttl: Duration, loop_wait: Duration) -> Duration {
     renewal_interval(ttl, loop_wait) / 2
 }
 

@@ -1,5 +1,9 @@
 //! The core of Howdah: the cluster as plain values, and the decisions about it. It has no runtime, clock, network or file system.
 
+pub mod histogram;
+pub mod mutex;
+pub mod secret;
+pub mod timestamps;
 pub mod types;
 
 pub mod backoff;

@@ -179,7 +179,7 @@ impl Database {
 
     /// Whether this copy may have commits that the other lacks.
     #[must_use]
-    pub fn is_better_than(&self, other: &Database) -> bool {
+    pub(crate) fn is_better_than(&self, other: &Database) -> bool {
         let (WalEnd::At(timeline, lsn), WalEnd::At(their_timeline, their_lsn)) =
             (self.end, other.end)
         else {
@@ -243,7 +243,7 @@ impl RollCall {
 
     /// Whether no member is known to have served since it started.
     #[must_use]
-    pub fn is_start_of_all(&self) -> bool {
+    pub(crate) fn is_start_of_all(&self) -> bool {
         !self.own.has_served && self.answers().all(|(_, it)| !it.has_served)
     }
 }

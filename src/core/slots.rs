@@ -181,7 +181,7 @@ fn upstreams<'a>(members: &'a [SlotMember], of: &'a SlotMember) -> Vec<&'a SlotM
 
 /// Whether this member keeps the permanent logical slots: it may lead, and neither it nor any member upstream of it has `nostream`.
 #[must_use]
-pub fn keeps_logical(members: &[SlotMember], member: &SlotMember) -> bool {
+pub(crate) fn keeps_logical(members: &[SlotMember], member: &SlotMember) -> bool {
     !member.nofailover && !upstreams(members, member).iter().any(|up| up.nostream)
 }
 

@@ -1,6 +1,6 @@
 //! Decides which cluster owns a stanza, and which of its WAL is that cluster's history.
 //!
-//! Every copy of the data has the same system identifier, and any of them can make a timeline. So the owner's leader keeps a [`Record`] in each
+//! Every copy of the data has the same system identifier, and any of them can make a timeline. So the owner's leader keeps a [`StanzaRecord`] in each
 //! repository. [`ownership`] decides by it whether a primary may archive, [`branch`] keeps it up to date, and [`succession`] tells the
 //! owner's timelines from the others.
 
@@ -19,7 +19,7 @@ use branch::Branch;
 
 /// What a repository says about a stanza.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
+pub struct StanzaRecord {
     pub holder: Holder,
     /// How often the owner reads the record, and so how soon it answers a claim.
     pub interval: Duration,
@@ -56,7 +56,7 @@ pub struct Previous {
     pub is_back: bool,
 }
 
-impl Record {
+impl StanzaRecord {
     /// The timeline in this archive of an owner that was replaced and has run again.
     #[must_use]
     pub fn disputed(&self, archive: &str) -> Option<Timeline> {

@@ -193,7 +193,7 @@ impl MemberName {
 
     /// Returns a unique slot name, for a member whose [`MemberName::slot_name`] collides with another member's.
     #[must_use]
-    pub fn unique_slot_name(&self) -> String {
+    pub(crate) fn unique_slot_name(&self) -> String {
         let mut slot = self.slot_name();
         slot.truncate(63 - 17);
         format!("{slot}_{:016x}", hash(&self.0))

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use howdah_core::ha::observation::{Outcome, StandbyNames};
+
 use super::{Agent, FILE_IO_TIMEOUT, Host};
-use crate::ha::observation::{Outcome, StandbyNames};
 
 impl Host {
     pub(super) async fn set_synchronous_names(

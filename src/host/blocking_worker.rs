@@ -6,9 +6,9 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::clock;
-use crate::mutex::lock;
-use crate::types::Moment;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 
 /// Runs blocking operations one at a time. It uses no thread while it is idle.
 #[derive(Debug, Clone, Default)]

@@ -7,27 +7,27 @@
 //!
 //! [`event_queue`] decides the order of events, and `agent::tasks::citus` applies the changes.
 
-pub mod event_queue;
+pub(crate) mod event_queue;
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::cluster::{Cluster, Member};
-use crate::types::{MemberName, PgState, Role};
+use howdah_core::cluster::{Cluster, Member};
+use howdah_core::types::{MemberName, PgState, Role};
+use howdah_postgres::sql::quote_literal;
 
-use crate::postgres::sql::quote_literal;
-pub use crate::types::COORDINATOR;
+pub(crate) use howdah_core::types::COORDINATOR;
 
 /// The suffix for the host name of a primary that is about to stop.
 const DEMOTED_SUFFIX: &str = "-demoted";
 
 /// Reads the table: `nodeid`, `groupid`, `nodename`, `nodeport`, whether it is the primary's row.
-pub const SELECT_NODES: &str = "SELECT nodeid, groupid, nodename, nodeport, noderole::pg_catalog.text = 'primary' \
+pub(crate) const SELECT_NODES: &str = "SELECT nodeid, groupid, nodename, nodeport, noderole::pg_catalog.text = 'primary' \
      FROM pg_catalog.pg_dist_node WHERE nodecluster = 'default' ORDER BY nodeid";
 
 /// A server's address, which is unique in `pg_dist_node`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Address {
+pub(crate) struct Address {
     /// Host name or address, without brackets.
     pub host: String,
     pub port: u16,
@@ -36,8 +36,8 @@ pub struct Address {
 impl Address {
     /// The address in a member's `conn_url`, or `None` if it has none or several.
     #[must_use]
-    pub fn of(member: &Member) -> Option<Address> {
-        let url = crate::postgres::files::conninfo::Upstream::from_url(member.conn_url.as_deref()?)
+    pub(crate) fn of(member: &Member) -> Option<Address> {
+        let url = howdah_postgres::files::conninfo::Upstream::from_url(member.conn_url.as_deref()?)
             .ok()?;
         let port = match url.port.as_str() {
             "" => 5432,
@@ -74,7 +74,7 @@ impl fmt::Display for Address {
 
 /// One row of `pg_dist_node`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Row {
+pub(crate) struct Row {
     /// `nodeid`.
     pub id: i32,
     /// `groupid`.
@@ -87,7 +87,7 @@ pub struct Row {
 
 /// The addresses that a group's rows should have.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub(crate) struct Wanted {
     /// Where writes go.
     pub primary: Address,
     /// Where reads may go.
@@ -97,7 +97,7 @@ pub struct Wanted {
 /// The rows that a group should have according to the store: its leader, and every running standby that may serve reads. Returns `None` unless the
 /// leader runs as a primary.
 #[must_use]
-pub fn wanted(cluster: &Cluster) -> Option<Wanted> {
+pub(crate) fn wanted(cluster: &Cluster) -> Option<Wanted> {
     let leader = cluster.leader_member()?;
     let runs = |member: &&Member| member.state == Some(PgState::Running);
     let leads = runs(&leader) && leader.role == Some(Role::Primary);
@@ -119,14 +119,14 @@ pub fn wanted(cluster: &Cluster) -> Option<Wanted> {
 
 /// The address of the group's leader, or `None` if that is not the member named `leader`.
 #[must_use]
-pub fn leader_address(cluster: &Cluster, leader: &MemberName) -> Option<Address> {
+pub(crate) fn leader_address(cluster: &Cluster, leader: &MemberName) -> Option<Address> {
     let member = cluster.leader_member()?;
     Address::of(member).filter(|_| member.name == *leader)
 }
 
 /// One change of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     Add {
         address: Address,
         group: u32,
@@ -145,7 +145,7 @@ pub enum Change {
 impl Change {
     /// The SQL statement for this change. `cooldown_ms` is how long a change of a primary waits for running queries before it ends them.
     #[must_use]
-    pub fn sql(&self, cooldown_ms: u32) -> String {
+    pub(crate) fn sql(&self, cooldown_ms: u32) -> String {
         let place = |address: &Address| {
             format!(
                 "{}, {}",
@@ -177,7 +177,7 @@ impl Change {
 /// The changes that pause a group's traffic before its primary stops. The primary's row gets an address that does not exist, and queries to the group
 /// wait for as long as the transaction is open.
 #[must_use]
-pub fn pause(rows: &[Row]) -> Vec<Change> {
+pub(crate) fn pause(rows: &[Row]) -> Vec<Change> {
     let holder = rows.iter().find(|row| row.primary);
     let parked = holder.map(|row| (row.id, row.address.undemoted().demoted()));
     parked
@@ -190,7 +190,7 @@ pub fn pause(rows: &[Row]) -> Vec<Change> {
 /// The changes that give the primary's row this address. If a secondary's row had it, that row gets the former primary's address. Empty if the
 /// primary's row already has the address.
 #[must_use]
-pub fn swap(rows: &[Row], group: u32, primary: &Address) -> Vec<Change> {
+pub(crate) fn swap(rows: &[Row], group: u32, primary: &Address) -> Vec<Change> {
     let candidate = rows
         .iter()
         .find(|row| !row.primary && row.address == *primary);
@@ -236,7 +236,7 @@ pub fn swap(rows: &[Row], group: u32, primary: &Address) -> Vec<Change> {
 /// The changes that bring a group's rows in line with `wanted`. If the primary changes, the rest is left for the next call, because secondaries are
 /// added and removed only while the primary's row is correct. Rows of secondaries that are gone are reused for new ones.
 #[must_use]
-pub fn settle(rows: &[Row], group: u32, wanted: &Wanted) -> Vec<Change> {
+pub(crate) fn settle(rows: &[Row], group: u32, wanted: &Wanted) -> Vec<Change> {
     let changes = swap(rows, group, &wanted.primary);
     if !changes.is_empty() {
         return changes;
@@ -276,7 +276,7 @@ fn taken(rows: &[Row], address: &Address) -> bool {
 
 /// Whether Citus made this slot to move or split a shard. Only Citus may drop such a slot (spec/postgres-management.md §11.5).
 #[must_use]
-pub fn is_own_slot(name: &str, plugin: Option<&str>) -> bool {
+pub(crate) fn is_own_slot(name: &str, plugin: Option<&str>) -> bool {
     match plugin {
         Some("pgoutput") => name.starts_with("citus_shard_move_slot_"),
         Some("citus") => name.starts_with("citus_shard_split_slot_"),

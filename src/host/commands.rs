@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use howdah_core::timestamps;
 use howdah_member::agent::commands::send;
-
-use crate::postgres::idle;
-use crate::postgres::wal::senders;
-use crate::view::node::{Command, FailsafeOutcome};
-use crate::view::restart::RestartConditions;
-use crate::{clock, timestamps};
+use howdah_postgres::upkeep::idle;
+use howdah_postgres::wal::senders;
+use howdah_support::clock;
+use howdah_view::node::{Command, FailsafeOutcome};
+use howdah_view::restart::RestartConditions;
 
 use super::{Agent, Host};
 
@@ -63,7 +63,7 @@ impl Host {
                 let config = self.loaded.config.clone();
                 tokio::task::spawn_local(async move {
                     let list = super::tasks::declared::own_list(&config, &settings).await;
-                    send(reply, list.map_err(|it| crate::support::causes::line(&it)));
+                    send(reply, list.map_err(|it| howdah_support::causes::line(&it)));
                 });
                 false
             }
@@ -83,7 +83,7 @@ impl Host {
                     .await;
                     send(
                         reply,
-                        outcome.map_err(|it| crate::support::causes::line(&it)),
+                        outcome.map_err(|it| howdah_support::causes::line(&it)),
                     );
                 });
                 false

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use howdah_core::types::Moment;
 use howdah_member::server::Server as _;
 
 use super::Host;
-use crate::types::Moment;
 
 const QUERY: &str = "SELECT coalesce(pg_catalog.sum(checksum_failures), 0)::pg_catalog.int8 FROM pg_catalog.pg_stat_database";
 

@@ -2,14 +2,14 @@
 
 use std::rc::Rc;
 
-use crate::clock;
-use crate::cluster::Failure;
-use crate::ha::decision::{Data, Job};
-use crate::ha::observation::{JobEnd, Malfunction, Process};
-use crate::postgres::ready::Readiness;
-use crate::postgres::wal::recovery::Recovery;
-use crate::timestamps;
-use crate::types::Moment;
+use howdah_core::cluster::Failure;
+use howdah_core::ha::decision::{Data, Job};
+use howdah_core::ha::observation::{JobEnd, Malfunction, Process};
+use howdah_core::timestamps;
+use howdah_core::types::Moment;
+use howdah_postgres::protocol::ready::Readiness;
+use howdah_postgres::wal::recovery::Recovery;
+use howdah_support::clock;
 
 use super::instance::logins::{CheckedServer, LoginCheck};
 use super::instance::progress::{JobWatch, LOOK_INTERVAL, ReplayWatch};
@@ -65,7 +65,7 @@ impl Health {
             JobEnd::Failed(message) => {
                 self.last_failure = Some(Failure {
                     step: step.to_owned(),
-                    message: shortened(&crate::support::causes::without_output(message)),
+                    message: shortened(&howdah_support::causes::without_output(message)),
                     count: before.map_or(0, |it| it.count) + 1,
                     at: timestamps::iso_utc(clock::wall()),
                 });
@@ -142,7 +142,7 @@ impl Host {
         logins.or(replay)
     }
 
-    /// See [`crate::ha::observation::Local::wal_to_recover`].
+    /// See [`howdah_core::ha::observation::Local::wal_to_recover`].
     pub(super) async fn wal_to_recover(&mut self, agent: &Agent, process: Process) -> Option<u64> {
         let plan = self.instance.plan();
         let awaits_standbys = plan.synchronous && agent.settings.synchronous_commit;
@@ -161,7 +161,7 @@ impl Host {
             .ok()
     }
 
-    /// See [`crate::ha::Observation::job_stalled_since`].
+    /// See [`howdah_core::ha::Observation::job_stalled_since`].
     pub(super) fn job_stalled_since(&mut self, agent: &mut Agent) -> Option<Moment> {
         let mut watch = self.health.job.take().unwrap_or_default();
         let since = match (agent.job.running()?, &self.instance.postmaster) {

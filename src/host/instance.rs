@@ -2,6 +2,7 @@
 //!
 //! This module observes and keeps state. Starting, stopping and similar work are jobs (`jobs`).
 
+mod applying;
 mod arguments;
 pub(super) mod awaited_slots;
 pub(super) mod callbacks;
@@ -25,6 +26,7 @@ pub(super) mod progress;
 mod receive_stop;
 pub(super) mod reconnect;
 mod refusals;
+mod sampling;
 pub(super) mod server_files;
 pub(super) mod serving_checks;
 pub(super) mod silent_connection;
@@ -39,43 +41,32 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
+use howdah_core::cluster::{Cluster, PendingChange};
+use howdah_core::ha::observation::{StandbyNames, Upstream};
+use howdah_core::types::{Moment, PgVersion, Role, Timeline};
 use howdah_member::agent::instance::Lifecycle;
+use howdah_postgres::control::ControlData;
+use howdah_postgres::directory::lock::DirectoryLock;
+use howdah_postgres::directory::{self, former_primary};
+use howdah_postgres::files::introspect;
+use howdah_postgres::files::params::Parameters;
+use howdah_postgres::files::write::{self, DesiredFiles, Written};
+use howdah_postgres::inspection::observe::{Observer, Sample};
+use howdah_postgres::process::hooks::Event;
+use howdah_postgres::process::{self, Postmaster};
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::missing_wal::MissingWal;
 use tokio::runtime::Handle;
 
-use crate::cluster::{Cluster, PendingChange};
-use crate::ha::observation::{ControlState, StandbyNames, Upstream};
-use crate::postgres::control::ControlData;
-use crate::postgres::directory;
-use crate::postgres::directory::former_primary;
-use crate::postgres::directory::lock::DirectoryLock;
-use crate::postgres::files::changes::{self, RequiredAction, SettingRow};
-use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::files::introspect;
-use crate::postgres::files::params::{Parameters, PendingRestart};
-use crate::postgres::files::write::{self, DesiredFiles, Written};
-use crate::postgres::observe::{Observer, Sample, SampleOptions};
-use crate::postgres::process::hooks::Event;
-use crate::postgres::process::{self, Postmaster};
-use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::wal::missing_wal::MissingWal;
-use crate::types::{Lsn, Moment, PgVersion, Role, SystemId, Timeline};
-use crate::view::node::{PgTimestamp, PostgresStatus};
-
+use self::applying::SETTINGS_CHECK_TIMEOUT;
 use self::callbacks::{CallbackRunner, CallbackState, DueCallback};
 use self::files::Files;
-use self::lineage::DataPosition;
-use self::plan::{Plan, StartAs, address_of};
+use self::plan::{Plan, StartAs};
 use self::postmaster::Server;
-use self::refusals::Refusals;
-use super::FILE_IO_TIMEOUT;
 use super::blocking_worker::BlockingWorker;
 
-/// The delay before asking for pending restarts. PostgreSQL marks them only once its processes have read the files.
-const PENDING_RESTART_CHECK_DELAY: Duration = Duration::from_secs(1);
-
-/// How long the `postgres` program may take to check the settings when the agent starts.
-const SETTINGS_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) use self::applying::setting_rows;
 
 /// The local PostgreSQL between two turns.
 pub(super) struct Instance {
@@ -113,10 +104,10 @@ pub(super) struct Instance {
     /// Processes of a dead postmaster may still be running.
     pub(super) has_leftovers: bool,
     /// The leftover processes that have been killed, and have yet to exit.
-    pub(super) exiting: Vec<crate::postgres::process::Process>,
+    pub(super) exiting: Vec<howdah_postgres::process::Process>,
     /// The WAL that this standby needs next and its upstream has removed, as of the last check.
     pub(super) missing_wal: Option<MissingWal>,
-    /// See [`crate::ha::observation::Local::is_astray`].
+    /// See [`howdah_core::ha::observation::Local::is_astray`].
     pub(super) is_astray: bool,
     pub(super) wal: wal::WalState,
     pub(super) follows: Option<Upstream>,
@@ -234,7 +225,7 @@ impl Instance {
     }
 
     pub(super) fn was_shut_down(&self) -> bool {
-        use crate::ha::observation::ControlState::{ShutDown, ShutDownInRecovery};
+        use howdah_core::ha::observation::ControlState::{ShutDown, ShutDownInRecovery};
         (self.control.as_ref()).is_some_and(|it| matches!(it.state, ShutDown | ShutDownInRecovery))
     }
 
@@ -242,7 +233,7 @@ impl Instance {
     pub(super) async fn kill_leftovers(&mut self, limit: Duration) -> bool {
         if self.has_leftovers {
             let settings = self.plan.effective.settings.clone();
-            let killing = move || crate::postgres::process::kill_writers(&settings);
+            let killing = move || howdah_postgres::process::kill_writers(&settings);
             if let Ok(Some(killed)) = self.blocking_worker.run(limit, killing).await {
                 self.exiting.extend(killed);
                 self.has_leftovers = false;
@@ -301,77 +292,6 @@ impl Instance {
         Ok(self.blocking_worker.run(limit, writing).await??)
     }
 
-    /// Runs the status query on the persistent connection, within `limit`. With `checkpointer`, it also asks what the checkpointer is doing.
-    pub(super) async fn take_sample(
-        &mut self,
-        limit: Duration,
-        checkpointer: bool,
-    ) -> Result<(), SqlError> {
-        let settings = self.plan.effective.settings.clone();
-        let wants = SampleOptions {
-            slots: self.plan.effective.use_slots,
-            checkpointer,
-        };
-        let result = tokio::time::timeout(limit, self.observer.observe(&settings, wants)).await;
-        self.refusal = None;
-        match result {
-            Ok(Ok(sample)) => {
-                let before = std::mem::replace(&mut self.checkpointer, sample.checkpointer);
-                if before
-                    .zip(sample.checkpointer)
-                    .is_some_and(|(before, now)| before != now)
-                {
-                    self.lifecycle.note_crash_of_a_process();
-                }
-                self.lifecycle.is_crash_pending = false;
-                self.adopt_standby_names(&sample);
-                self.sample = Some(sample);
-                Ok(())
-            }
-            Ok(Err(error)) => {
-                self.sample = None;
-                if error.is_not_accepting_connections() && self.checkpointer.take().is_some() {
-                    self.lifecycle.note_crash_of_a_process();
-                }
-                if !error.is_server_failure() {
-                    let remedy = error.remedy().map(|remedy| format!("; {remedy}"));
-                    self.refusal = Some(format!("{error}{}", remedy.unwrap_or_default()));
-                }
-                Err(error)
-            }
-            Err(_) => {
-                self.observer.forget();
-                self.sample = None;
-                Err(SqlError::Timeout("query"))
-            }
-        }
-    }
-
-    /// Adopts a running server's `synchronous_standby_names` after a restart of the agent. It stays until the core decides otherwise.
-    fn adopt_standby_names(&mut self, sample: &Sample) {
-        if self.plan.standby_names.is_some() {
-            return;
-        }
-        let running = sample.synchronous_standby_names.as_str();
-        let configured = self
-            .plan
-            .effective
-            .parameters
-            .get("synchronous_standby_names")
-            .unwrap_or_default();
-        let names = if running == configured && !self.plan.synchronous {
-            StandbyNames::Configured
-        } else {
-            StandbyNames::Managed((!running.is_empty()).then(|| running.to_owned()))
-        };
-        Arc::make_mut(&mut self.plan).standby_names = Some(names);
-    }
-
-    /// Whether this standby had replayed all received WAL at the last sample, and runs with the planned settings.
-    pub(super) fn is_caught_up(&self) -> bool {
-        !self.is_unsettled() && self.sample.as_ref().is_some_and(Sample::has_replayed_all)
-    }
-
     /// Puts the core's decision about `synchronous_standby_names` into the plan, and into the files of a running server. Returns the value that the
     /// server should have.
     pub(super) async fn set_standby_names(
@@ -410,141 +330,8 @@ impl Instance {
         Ok(value)
     }
 
-    /// Closes the persistent connection, so that a fast shutdown does not wait for it.
-    pub(super) fn disconnect(&mut self) {
-        self.observer.forget();
-        self.sample = None;
-        self.refusal = None;
-    }
-
-    /// Returns the timeline and position of the local data, or `None` if there is no data or only a base backup that has yet to be recovered.
-    pub(super) fn place(&self) -> Option<DataPosition> {
-        if let Some(sample) = self.sample.as_ref().filter(|sample| sample.in_recovery)
-            && let Some(timeline) = sample.timeline()
-        {
-            let reached = sample.received_effectively().max(sample.replayed);
-            return Some(DataPosition {
-                timeline,
-                reached: Some(reached),
-            });
-        }
-        let control = self.control.as_ref()?;
-        if self.files.has_backup_label() {
-            return None;
-        }
-        let is_end_known = matches!(
-            control.state,
-            ControlState::ShutDown
-                | ControlState::ShutDownInRecovery
-                | ControlState::InArchiveRecovery
-        );
-        // The checkpoint record begins at that position, so the WAL extends beyond it.
-        let reached = Lsn(control.checkpoint.0 + 1).max(control.min_recovery_end);
-        Some(DataPosition {
-            timeline: control.latest_timeline(),
-            reached: is_end_known.then_some(reached),
-        })
-    }
-
-    /// Whether this is a running standby that may restore WAL from an archive. Before version 12 that is unknown and assumed.
-    pub(super) fn restores(&self) -> bool {
-        self.sample.as_ref().is_some_and(|sample| {
-            sample.in_recovery && (sample.restores || !sample.version.at_least(12))
-        })
-    }
-
-    /// The timeline of the WAL that the server streams, or `None` if it is not streaming.
-    pub(super) fn received_timeline(&self) -> Option<Timeline> {
-        let receiver = self.sample.as_ref()?.receiver.as_ref()?;
-        receiver.timeline.filter(|_| receiver.status == "streaming")
-    }
-
-    /// Derives the upstream from the running WAL receiver if this agent has not set it, as after a restart of the agent. `remote` is the remote
-    /// primary of a standby cluster.
-    pub(super) fn derive_upstream(&mut self, cluster: Option<&Cluster>, remote: Option<&Upstream>) {
-        if self.follows.is_some() {
-            return;
-        }
-        let Some(receiver) = self
-            .sample
-            .as_ref()
-            .and_then(|sample| sample.receiver.as_ref())
-        else {
-            return;
-        };
-        let Ok(conninfo) = Conninfo::parse(&receiver.conninfo) else {
-            return;
-        };
-        let (host, port) = (
-            conninfo.get("host").unwrap_or_default(),
-            conninfo.get("port").unwrap_or("5432"),
-        );
-        let is_there = |upstream: &Upstream| {
-            address_of(upstream).is_some_and(|address| {
-                address.host == host && (address.port == port || address.port.is_empty())
-            })
-        };
-        if let Some(remote) = remote.filter(|remote| is_there(remote)) {
-            self.follows = Some(remote.clone());
-            return;
-        }
-        // A standby that streams through another member's slot would block that member, so its upstream must be set again.
-        if (receiver.slot_name.as_ref()).is_some_and(|slot| *slot != self.plan.slot) {
-            return;
-        }
-        let of = cluster.and_then(|cluster| {
-            cluster.members.values().find_map(|member| {
-                let conn_url = member.conn_url.clone()?;
-                let upstream = Upstream::Member {
-                    name: member.name.clone(),
-                    conn_url,
-                };
-                is_there(&upstream).then_some(upstream)
-            })
-        });
-        self.follows = of;
-        self.adopt_host_address(&conninfo);
-    }
-
-    pub(super) fn system_id(&self) -> Option<SystemId> {
-        self.control
-            .as_ref()
-            .map(|control| control.system_id.clone())
-    }
-
-    pub(super) fn server_version(&self) -> Option<PgVersion> {
-        self.sample.as_ref().map(|sample| sample.version)
-    }
-
-    pub(super) fn postmaster_start_time(&self) -> Option<PgTimestamp> {
-        self.sample
-            .as_ref()
-            .map(|sample| sample.postmaster_start_time)
-    }
-
-    pub(super) fn status(&self) -> Option<PostgresStatus> {
-        self.sample.as_ref().map(Sample::status)
-    }
-
     pub(super) fn pending_restart(&self) -> Option<BTreeMap<String, PendingChange>> {
         self.pending.clone()
-    }
-
-    /// Replaces the pending-restart set.
-    pub(super) fn set_pending(&mut self, pending: PendingRestart) {
-        let pending: BTreeMap<String, PendingChange> = pending
-            .into_iter()
-            .map(|(name, reason)| {
-                (
-                    name,
-                    PendingChange {
-                        old_value: reason.old_value,
-                        new_value: reason.new_value,
-                    },
-                )
-            })
-            .collect();
-        self.pending = (!pending.is_empty()).then_some(pending);
     }
 
     /// Whether pg_rewind could work on this directory (checksums or `wal_log_hints`). Returns `true` if that is unknown.
@@ -597,26 +384,6 @@ impl Instance {
         });
     }
 
-    /// Returns the slots' positions for the status document: `restart_lsn` for a physical slot, `confirmed_flush_lsn` for a logical one. Returns
-    /// `None` if the server has not reported its slots.
-    pub(super) fn slot_positions(&self) -> Option<BTreeMap<String, Lsn>> {
-        let slots = self.sample.as_ref()?.slots.as_ref()?;
-        let position = |slot: &crate::postgres::observe::Slot| {
-            if slot.physical {
-                slot.restart_lsn
-            } else if slot.is_lost() {
-                Some(crate::slots::lost::POSITION)
-            } else {
-                slot.confirmed_flush_lsn
-            }
-        };
-        let positions = slots
-            .iter()
-            .filter(|slot| !(slot.temporary || slot.failover && slot.synced))
-            .filter_map(|slot| Some((slot.name.clone(), position(slot)?)));
-        Some(positions.collect())
-    }
-
     pub(super) fn set_waits_for_standbys(&mut self, awaits: bool) {
         if self.plan.waits_for_standbys != awaits {
             Arc::make_mut(&mut self.plan).waits_for_standbys = awaits;
@@ -655,11 +422,6 @@ impl Instance {
         if matches!(self.follows, Some(Upstream::Member { .. })) {
             self.follows = None;
         }
-    }
-
-    /// The persistent session, for further statements in the same turn.
-    pub(super) fn session(&self) -> Option<&crate::postgres::sql::Session> {
-        self.observer.session()
     }
 
     /// Records an event with `happened`, and runs the callback that is due, if one is configured.
@@ -714,226 +476,6 @@ impl Instance {
     pub(super) fn version(&self) -> PgVersion {
         self.server_version().unwrap_or(self.binaries)
     }
-
-    /// Sets a new plan. [`Instance::settle_plan`] applies it to a running server, and a job that starts a server writes it anyway.
-    pub(super) fn set_plan(&mut self, plan: Plan) {
-        if plan == *self.plan {
-            return;
-        }
-        if plan.effective.settings != self.plan.effective.settings {
-            self.observer.forget();
-        }
-        self.plan = Arc::new(plan);
-    }
-
-    /// Records the settings that PostgreSQL rejects, so that they are left out of its files.
-    pub(super) fn refuse(&mut self, refused: Refusals) {
-        if *self.plan.refused != refused {
-            Arc::make_mut(&mut self.plan).refused = Arc::new(refused);
-        }
-    }
-
-    /// Makes the next [`Instance::settle_plan`] reload a running server, even if its files have not changed.
-    pub(super) fn force_reload(&mut self) {
-        self.reload_wanted = self.postmaster.is_some();
-    }
-
-    /// Records the plan from which a job has written the files. `None` means that their content is uncertain.
-    pub(super) fn set_applied(&mut self, plan: Option<Arc<Plan>>) {
-        self.is_closed = plan
-            .as_ref()
-            .map_or(self.is_closed, |it| it.waits_for_standbys);
-        self.applied = plan;
-    }
-
-    /// Whether the running server's configuration may differ from the plan, or a reload was requested.
-    pub(super) fn is_unsettled(&self) -> bool {
-        self.sample.is_some() && (self.reload_wanted || self.applied.as_ref() != Some(&self.plan))
-    }
-
-    /// Applies the plan to a running server as far as a reload can. The rest is shown as pending a restart. For a server that was found running, this
-    /// is how the agent attaches to it (spec/postgres-management.md §3.2).
-    pub(super) async fn settle_plan(&mut self, now: Moment, limit: Duration) {
-        if !self.is_unsettled() {
-            return;
-        }
-        self.validate_settings(limit).await;
-        let applied = tokio::time::timeout(limit, self.apply_running(now)).await;
-        let error = match applied {
-            Ok(Ok(())) => {
-                self.applied = Some(Arc::clone(&self.plan));
-                self.reload_wanted = false;
-                self.is_closed = self.plan.waits_for_standbys;
-                None
-            }
-            Ok(Err(error)) => Some(format!("{error:#}")),
-            Err(_) => {
-                self.observer.forget();
-                Some(format!(
-                    "PostgreSQL does not answer within {} ms",
-                    limit.as_millis()
-                ))
-            }
-        };
-        if let Some(error) = &error
-            && self.apply_error.as_ref() != Some(error)
-        {
-            tracing::error!("the PostgreSQL configuration is not applied: {error}");
-        }
-        self.apply_error = error;
-    }
-
-    /// Lets clients write as soon as the plan allows it, if nothing else in the plan has changed. [`Instance::settle_plan`] would first wait for the
-    /// rest of the turn, and for the server's list of settings.
-    pub(super) async fn open_to_clients(&mut self, limit: Duration) {
-        let is_primary = self.sample.as_ref().is_some_and(|it| !it.in_recovery);
-        if !self.is_closed || self.plan.waits_for_standbys || !is_primary {
-            return;
-        }
-        let opened = self.applied.as_deref().map(|applied| Plan {
-            waits_for_standbys: false,
-            ..applied.clone()
-        });
-        if opened.as_ref() != Some(&*self.plan) {
-            return;
-        }
-        let limits = self.control.as_ref().map(|control| control.limits);
-        let layout = self
-            .plan
-            .layout(self.version(), &StartAs::RunningPrimary, limits);
-        // After a failure the plan is still unsettled, and `settle_plan` reports why.
-        if self.write(&layout.wanted, limit).await.is_ok() && self.reload().is_ok() {
-            self.set_applied(Some(Arc::clone(&self.plan)));
-        }
-    }
-
-    async fn apply_running(&mut self, now: Moment) -> anyhow::Result<()> {
-        let version = self.version();
-        let limits = self.control.as_ref().map(|control| control.limits);
-        let standby = self
-            .sample
-            .as_ref()
-            .is_some_and(|sample| sample.in_recovery);
-        let way = match (&self.follows, standby) {
-            (_, false) => StartAs::RunningPrimary,
-            (Some(upstream), true) if !self.files.promoting => StartAs::Standby(upstream),
-            // The upstream is unknown or of no more use, so leave the recovery settings as they are.
-            (_, true) => StartAs::AnyStandby,
-        };
-        let previous = self
-            .applied
-            .as_ref()
-            .map(|old| old.layout(version, &way, limits).wanted.parameters)
-            .unwrap_or_default();
-        let mut layout = self.plan.layout(version, &way, limits);
-        for problem in &layout.problems {
-            tracing::warn!("{problem}");
-        }
-        let Some(session) = self.session() else {
-            bail!("no connection to PostgreSQL");
-        };
-        let rows = setting_rows(session).await?;
-        let comparison = changes::compare(&layout.wanted.parameters, &previous, &rows);
-        for name in &comparison.invalid {
-            tracing::warn!("Removing invalid parameter `{name}` from postgresql.parameters");
-            layout.wanted.parameters.remove(name);
-        }
-        for change in &comparison.changes {
-            let restart = if change.restart {
-                " (restart might be required)"
-            } else {
-                ""
-            };
-            tracing::info!(
-                "Changed {} from '{}' to '{}'{restart}",
-                change.name,
-                change.old_value,
-                change.new_value
-            );
-        }
-        let written = self.write(&layout.wanted, FILE_IO_TIMEOUT).await?;
-        if self.reload_wanted || comparison.rewrite || written.need() != RequiredAction::Nothing {
-            self.reload()?;
-            self.run_reload_callback(standby);
-        } else {
-            tracing::info!("No PostgreSQL configuration items changed, nothing to reload.");
-        }
-        // Ask the server as well, because the comparison misses restarts that are pending from an earlier change.
-        self.pending_restart_refresh_at = Some(now + PENDING_RESTART_CHECK_DELAY);
-        let mut pending = comparison.pending;
-        pending.extend(layout.raised);
-        self.set_pending(pending);
-        Ok(())
-    }
-
-    /// When [`Instance::refresh_pending_restart`] is due.
-    pub(super) fn pending_restart_refresh_at(&self) -> Option<Moment> {
-        self.pending_restart_refresh_at
-    }
-
-    /// Replaces the pending-restart set with the server's own list. That list also covers settings that were changed outside the agent, and omits
-    /// those that were changed back.
-    pub(super) async fn refresh_pending_restart(&mut self, now: Moment, limit: Duration) {
-        if self.pending_restart_refresh_at.is_none_or(|at| at > now) {
-            return;
-        }
-        let (Some(session), Some(sample)) = (self.session(), &self.sample) else {
-            // A start computes the set again. A server that runs but does not answer is asked later.
-            self.pending_restart_refresh_at = self
-                .postmaster
-                .is_some()
-                .then_some(now + PENDING_RESTART_CHECK_DELAY);
-            return;
-        };
-        let way = if sample.in_recovery {
-            StartAs::AnyStandby
-        } else {
-            StartAs::RunningPrimary
-        };
-        let limits = self.control.as_ref().map(|control| control.limits);
-        let settings = &self.plan.effective.settings;
-        let asking = introspect::pending_restart(session.client(), settings);
-        match tokio::time::timeout(limit, asking).await {
-            Ok(Ok(mut pending)) => {
-                // Recovery settings left from its time as a standby do not matter to a running primary. They do matter to a standby: before version
-                // 14, a changed restore_command needs a restart.
-                let is_standby = self.sample.as_ref().is_some_and(|it| it.in_recovery);
-                pending.retain(|name, _| {
-                    is_standby || !crate::postgres::files::version_rules::is_recovery(name)
-                });
-                // Add the limits that were raised to pg_control's values. The server cannot see them as pending, because its files have the raised
-                // values.
-                pending.extend(self.plan.layout(self.version(), &way, limits).raised);
-                self.set_pending(pending);
-            }
-            Ok(Err(error)) => {
-                tracing::warn!("cannot check which settings are pending a restart: {error}")
-            }
-            Err(_) => self.observer.forget(),
-        }
-        self.pending_restart_refresh_at = None;
-    }
-}
-
-pub(super) async fn setting_rows(
-    session: &crate::postgres::sql::Session,
-) -> anyhow::Result<Vec<SettingRow>> {
-    let rows = session.simple(introspect::SETTINGS_SQL).await?;
-    Ok(rows
-        .into_iter()
-        .filter_map(|row| {
-            let mut row = row.into_iter();
-            Some(SettingRow {
-                name: row.next()??,
-                setting: row.next()?.unwrap_or_default(),
-                unit: row.next()?,
-                vartype: row.next()??,
-                context: row.next()??,
-                sourcefile: row.next()?,
-                of_session: row.next()?.as_deref() == Some("t"),
-            })
-        })
-        .collect())
 }
 
 /// Waits until the data directory is accessible. An operator can correct the volume's owner and permissions meanwhile.

@@ -7,14 +7,16 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-pub(super) use howdah_member::agent::job::Reporter;
+use howdah_config::dynamic::Dynamic;
+use howdah_core::cluster::Unarchived;
+use howdah_core::ha::observation::{Divergence, JobEnd, Upstream};
 use howdah_member::agent::job::{self, Assignment, CancelGate};
+use howdah_postgres::files::params::PendingRestart;
+use howdah_postgres::wal::missing_wal::MissingWal;
 use tokio::runtime::Handle;
 use tokio::task::LocalSet;
 
-use crate::ha::observation::{Divergence, JobEnd, Upstream};
-use crate::postgres::files::params::PendingRestart;
-use crate::postgres::wal::missing_wal::MissingWal;
+pub(super) use howdah_member::agent::job::Reporter;
 
 /// How long to wait for a cancelled job to kill its programs and end. A job that is blocked on the disk is abandoned.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,16 +31,16 @@ pub(super) struct Ended {
     pub(super) divergence: Option<Divergence>,
     /// The WAL that a running standby needs and its upstream has removed, as found by the comparison of histories.
     pub(super) missing_wal: Option<MissingWal>,
-    /// See [`crate::ha::observation::Local::is_astray`].
+    /// See [`howdah_core::ha::observation::Local::is_astray`].
     pub(super) is_astray: bool,
     /// The upstream that the job has written into the configuration on disk.
     pub(super) follows: Option<Upstream>,
     /// The settings that a start raised to pg_control's values. Only these are then pending a restart. `None` if no server was started.
     pub(super) raised: Option<PendingRestart>,
     /// What a primary has left unarchived after a clean shutdown.
-    pub(super) unarchived: Option<crate::cluster::Unarchived>,
+    pub(super) unarchived: Option<Unarchived>,
     /// The dynamic configuration that a restored cluster has from its backups.
-    pub(super) dynamic: Option<Box<crate::config::dynamic::Dynamic>>,
+    pub(super) dynamic: Option<Box<Dynamic>>,
 }
 
 impl From<JobEnd> for Ended {
@@ -110,11 +112,11 @@ impl Drop for super::Host {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::ha::decision::Job;
     use howdah_member::agent::job::{Clearance, JobSlot};
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::ha::decision::Job;
 
     async fn end_of_the_job(slot: &mut JobSlot) -> JobEnd {
         let ended = async {

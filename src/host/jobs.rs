@@ -25,21 +25,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::ha::decision::{Job, ReplaceReason, StopPurpose};
+use howdah_core::ha::observation::{JobEnd, Upstream};
+use howdah_core::secret::Secret;
+use howdah_core::slots::LogicalSlot;
+use howdah_core::types::{Lsn, MemberName, PgVersion, SystemId, Timeline};
+use howdah_init::Guard;
 use howdah_member::agent::job::Clearance;
-
-use crate::config::Secret;
-use crate::ha::decision::{Job, ReplaceReason, StopPurpose};
-use crate::ha::observation::{JobEnd, Upstream};
-use crate::host::citus::event_queue::Phase;
-use crate::init::Guard;
-use crate::postgres::directory::lock::DirectoryLock;
-use crate::postgres::files::introspect;
-use crate::postgres::process::Postmaster;
-use crate::postgres::{Settings, files::render, files::write};
-use crate::slots::LogicalSlot;
-use crate::support::causes;
-use crate::types::{Lsn, MemberName, PgVersion, SystemId, Timeline};
-use crate::view::node::ViewSender;
+use howdah_postgres::Settings;
+use howdah_postgres::directory::lock::DirectoryLock;
+use howdah_postgres::files::{introspect, render, write};
+use howdah_postgres::process::Postmaster;
+use howdah_support::causes;
+use howdah_view::node::ViewSender;
 
 use super::blocking_worker::BlockingWorker;
 use super::instance::callbacks::CallbackRunner;
@@ -48,6 +46,7 @@ use super::instance::postmaster::Server;
 use super::instance::wal::LastReplayed;
 use super::job::{Ended, Reporter};
 use super::tasks::citus::CoordinatorNotifier;
+use crate::host::citus::event_queue::Phase;
 
 /// How long a standby's start is waited for, unless `pg_ctl_timeout` is longer (spec/postgres-management.md §3.3).
 const STANDBY_START_TIMEOUT: Duration = Duration::from_secs(300);
@@ -73,7 +72,7 @@ pub(super) struct JobContext {
     /// The configuration and the initial dynamic one, for a bootstrap that may take another from a backup. `None` if the store has one.
     pub(super) initial: Option<
         Arc<(
-            crate::config::Config,
+            howdah_config::Config,
             serde_json::Map<String, serde_json::Value>,
         )>,
     >,
@@ -132,14 +131,14 @@ pub(super) struct JobContext {
     /// The workers on which the loop kills a dead server's leftover processes.
     pub(super) blocking_workers: [BlockingWorker; 2],
     /// Those processes, until they have exited.
-    pub(super) exiting: Vec<crate::postgres::process::Process>,
+    pub(super) exiting: Vec<howdah_postgres::process::Process>,
 }
 
 /// Frees the space that queries have taken on a server that is down, before anything else needs room.
 pub(super) async fn free_temporary_files(settings: &Settings) {
     let settings = settings.clone();
     let _has_panicked = tokio::task::spawn_blocking(move || {
-        crate::postgres::directory::temporary::remove_if_down(&settings)
+        howdah_postgres::directory::temporary::remove_if_down(&settings)
     })
     .await
     .is_err();
@@ -171,7 +170,7 @@ impl JobContext {
                 | Job::Rewind { .. }
                 | Job::StartStandby { .. }
         ) {
-            *crate::mutex::lock(&self.last_replayed) = None;
+            *howdah_core::mutex::lock(&self.last_replayed) = None;
         }
         if matches!(
             job,
@@ -259,8 +258,8 @@ impl JobContext {
 
 /// Lines of the password file for a connection.
 fn passwords(
-    address: &crate::postgres::files::conninfo::Upstream,
-    credentials: &crate::postgres::Credentials,
+    address: &howdah_postgres::files::conninfo::Upstream,
+    credentials: &howdah_postgres::Credentials,
 ) -> Option<Secret> {
     let password = credentials
         .password

@@ -2,20 +2,19 @@
 
 use std::time::Duration;
 
-use howdah_member::agent::job::Assignment;
-use howdah_member::server::{DirectoryProbe, SampleError};
-
-use crate::clock;
-use crate::ha::decision::{Data, Job};
-use crate::ha::observation::{
+use howdah_core::ha::decision::{Data, Job};
+use howdah_core::ha::observation::{
     Acknowledged, Connection, Divergence, JobEnd, JobView, Local, Observation, Position, Process,
     Replication, SenderSyncState, Upstream,
 };
-use crate::peers::Members;
-use crate::postgres::observe::Sample;
-use crate::postgres::process::hooks::Event;
-use crate::postgres::ready::Readiness;
-use crate::types::{PgState, Role, Timeline};
+use howdah_core::types::{PgState, Role, Timeline};
+use howdah_member::agent::job::Assignment;
+use howdah_member::server::{DirectoryProbe, SampleError};
+use howdah_peers::Members;
+use howdah_postgres::inspection::observe::{Sample, Sender};
+use howdah_postgres::process::hooks::Event;
+use howdah_postgres::protocol::ready::Readiness;
+use howdah_support::clock;
 
 use super::instance::callbacks::CallbackState;
 use super::job::JobThread;
@@ -487,7 +486,7 @@ fn upstream_name(upstream: &Upstream) -> String {
 }
 
 fn replication_of(sample: &Sample) -> Replication {
-    let connection = |sender: &crate::postgres::observe::Sender| {
+    let connection = |sender: &Sender| {
         let shown = &sender.shown;
         Some(Connection {
             name: shown.application_name.clone()?,

@@ -4,20 +4,21 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_core::cluster::Grant;
+use howdah_core::ha::observation::{Outcome, Peer};
+use howdah_core::leader_failure::LeaderFailure;
+use howdah_core::types::{Lsn, MemberName};
 use howdah_member::agent::other_store;
 use howdah_member::peers::{
     Address, Connection, FailsafePing, FailsafeRelease, ListedMember, Listing, Peers,
 };
+use howdah_peers::lifeline::End;
+use howdah_peers::persistent::MonitoredPeer;
+use howdah_peers::{Client, Duplicate, FailsafeError, INSTANCE_HEADER, Identity, Members};
 use hyper::Method;
 use tokio::net::TcpStream;
 
 use super::leadership::unleased;
-use crate::cluster::Grant;
-use crate::ha::observation::{Outcome, Peer};
-use crate::peers::lifeline::End;
-use crate::peers::persistent::MonitoredPeer;
-use crate::peers::{self, Client, Duplicate, FailsafeError, Identity, Members};
-use crate::types::{Lsn, MemberName};
 
 /// Returns a client that talks only to this member.
 pub(super) fn only(client: &Client, to: &Address) -> Client {
@@ -53,7 +54,7 @@ impl Peers for RestPeers {
             Some((MemberName::new(member["name"].as_str()?).ok()?, listed))
         };
         let members = document["members"].as_array()?;
-        let instance = answer.headers.get(peers::INSTANCE_HEADER);
+        let instance = answer.headers.get(INSTANCE_HEADER);
         Some(Listing {
             members: members.iter().filter_map(parse).collect(),
             instance: instance.and_then(|it| it.to_str().ok()).map(str::to_owned),
@@ -70,7 +71,7 @@ impl Peers for RestPeers {
         ping: &FailsafePing,
         limit: Duration,
     ) -> Result<Option<Lsn>, FailsafeError> {
-        let body = peers::failsafe_text(ping);
+        let body = howdah_peers::failsafe_text(ping);
         only(&self.0, to).agrees(&to.api_url, &body, limit).await
     }
 
@@ -80,7 +81,7 @@ impl Peers for RestPeers {
         release: &FailsafeRelease,
         limit: Duration,
     ) -> Result<(), String> {
-        let (client, body) = (only(&self.0, to), peers::release_text(release));
+        let (client, body) = (only(&self.0, to), howdah_peers::release_text(release));
         let call = client.call(Method::DELETE, &to.api_url, "failsafe", Some(&body), limit);
         call.await.map(drop).map_err(|error| error.to_string())
     }
@@ -130,10 +131,10 @@ impl Peers for RestPeers {
     }
 
     async fn server_answers(&self, conn_url: &str) -> bool {
-        let Some((host, port)) = peers::address_of(conn_url) else {
+        let Some((host, port)) = howdah_peers::address_of(conn_url) else {
             return std::future::pending().await;
         };
-        match crate::postgres::probe::await_answer(&host, port.unwrap_or(5432)).await {
+        match howdah_postgres::sql::probe::await_answer(&host, port.unwrap_or(5432)).await {
             Ok(()) => true,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => false,
             // A network failure does not show whether the server is running.
@@ -142,7 +143,7 @@ impl Peers for RestPeers {
     }
 
     async fn kernel_answers(&self, of: &Address) -> bool {
-        match peers::address_of(&of.api_url) {
+        match howdah_peers::address_of(&of.api_url) {
             Some((host, Some(port))) => TcpStream::connect((host.as_str(), port)).await.is_ok(),
             Some((_, None)) | None => false,
         }
@@ -180,7 +181,7 @@ impl Connection for RestConnection {
         self.0.beats().await
     }
 
-    fn failure(&self) -> Option<crate::leader_failure::LeaderFailure> {
+    fn failure(&self) -> Option<LeaderFailure> {
         self.0.failure
     }
 
@@ -191,15 +192,15 @@ impl Connection for RestConnection {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::ha::observation::Silence;
+    use howdah_core::types::MemberName;
     use howdah_member::agent::leadership::leader_monitor::{LeaderMonitor, MonitoredLeader};
+    use howdah_peers::ClientSettings;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio::task::LocalSet;
 
     use super::*;
-    use crate::ha::observation::Silence;
-    use crate::peers::ClientSettings;
-    use crate::types::MemberName;
 
     fn leader(api: &str, server: &str) -> MonitoredLeader {
         MonitoredLeader {

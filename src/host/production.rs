@@ -1,17 +1,16 @@
 //! Gathers this member's facts for `patronictl check`.
 
-use crate::backup::repository::unmounted;
-use crate::config::Config;
-use crate::config::address::local_host;
-use crate::config::dynamic::SynchronousMode;
-use crate::postgres::application::{self, Role};
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::{self};
-use crate::view::production::Facts;
-use crate::view::production::clients::FailedLogin;
+use howdah_backup::repository::unmounted;
+use howdah_config::Config;
+use howdah_config::address::local_host;
+use howdah_config::dynamic::SynchronousMode;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::upkeep::application::{self, PasswordMatch};
+use howdah_support::causes;
+use howdah_view::production::Facts;
+use howdah_view::production::clients::FailedLogin;
 
 use super::{Agent, Host};
-use crate::support::causes;
 
 impl Host {
     /// Returns a future that can run beside the loop.
@@ -42,7 +41,7 @@ impl Host {
         let mut advice =
             super::tasks::variables::advice(&config, &self.applied.previous_variables, stored);
         let (compares, view) = (logs_in, self.view.borrow().clone());
-        let logs_in = logs_in && !crate::moving::is_closed(stored);
+        let logs_in = logs_in && !howdah_core::moving::is_closed(stored);
         let stored = stored.clone();
         let has_primary = self.dynamic.standby_cluster.is_none();
         let is_applying =
@@ -53,7 +52,8 @@ impl Host {
                 let missing =
                     super::tasks::defaults::missing(&config, &stored, &view, &settings).await?;
                 anyhow::Ok((
-                    postgres::production::facts(&settings, &view.member_names()).await?,
+                    howdah_postgres::inspection::production::facts(&settings, &view.member_names())
+                        .await?,
                     missing,
                 ))
             };
@@ -61,7 +61,7 @@ impl Host {
                 let application = config.bootstrap.application.as_ref().filter(|_| logs_in)?;
                 let role = application::compare(&settings, application).await.ok()?;
                 advice.extend(role.advice(application));
-                (has_primary && role != Role::Missing).then_some(())?;
+                (has_primary && role != PasswordMatch::Missing).then_some(())?;
                 try_ports(&config, &settings, role).await
             };
             let comparing = async {
@@ -115,8 +115,8 @@ impl Host {
 /// Logs in as the application through this member's router, and then through its pooler.
 async fn try_ports(
     config: &Config,
-    settings: &postgres::Settings,
-    role: Role,
+    settings: &howdah_postgres::Settings,
+    role: PasswordMatch,
 ) -> Option<FailedLogin> {
     let application = config.bootstrap.application.as_ref()?;
     for (through, listen) in [

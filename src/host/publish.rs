@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use howdah_core::cluster::{Member, Status, wire};
+use howdah_core::ha::Why;
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::{Observation, Process, StoreView, Upstream};
+use howdah_core::slots;
+use howdah_core::types::{MemberName, PgState, ReplicationState};
 use howdah_member::agent::published_state;
-
-use crate::cluster::{Member, Status, wire};
-use crate::ha::Why;
-use crate::ha::decision::Job;
-use crate::ha::observation::{Observation, Process, StoreView, Upstream};
-use crate::types::{MemberName, PgState, ReplicationState};
-use crate::view::node::ViewSettings;
-use crate::{clock, slots};
+use howdah_support::clock;
+use howdah_view::node::ViewSettings;
 
 use super::{Agent, Host};
 
@@ -146,9 +146,9 @@ impl Host {
         next.role = agent.published_role(local.role);
         next.postmaster_alive = !matches!(local.process, Process::Down { .. });
         next.leader_watched = agent.monitors.lifeline.is_held();
-        next.leader_unwatched = match crate::ha::lacks_sessions(obs) {
+        next.leader_unwatched = match howdah_core::ha::lacks_sessions(obs) {
             true => Some("the leader key has no session in the store".to_owned()),
-            false if crate::ha::watched(obs).is_some() => None,
+            false if howdah_core::ha::watched(obs).is_some() => None,
             false => agent.monitors.lifeline.trouble(),
         };
         // A standby may answer before the loop has collected the job that started it.
@@ -188,9 +188,9 @@ impl Host {
             next.defined_parameters.clone_from(names);
         }
         next.lacking_slots = self.slots.lacking();
-        next.explanation = crate::ha::explain::own(obs, why);
+        next.explanation = howdah_core::ha::explain::own(obs, why);
         next.explanation.sentence =
-            crate::support::causes::without_output(&next.explanation.sentence);
+            howdah_support::causes::without_output(&next.explanation.sentence);
         next.last_failure.clone_from(&self.health.last_failure);
         if let Some(failure) = &next.last_failure {
             next.explanation.add(failure);
@@ -200,7 +200,7 @@ impl Host {
             next.explanation.add(problem);
         }
         next.keeps_lost_commits = local.is_left_behind || self.instance.files.kept.is_some();
-        next.member_state = crate::ha::member_state(obs, &agent.memory, &next.member_state);
+        next.member_state = howdah_core::ha::member_state(obs, &agent.memory, &next.member_state);
         let is_recovering = self.instance.lifecycle.is_crash_pending
             && matches!(
                 local.process,
@@ -223,7 +223,7 @@ impl Host {
             .map_or_else(|| why.to_string(), |text| format!("{why} ({text})"));
         next.counters = agent.counters;
         next.job = agent.job.running_metrics();
-        next.log = crate::support::telemetry::backlog();
+        next.log = howdah_support::telemetry::backlog();
         // The job's thread sets these two, and may have done so since the view was copied.
         self.view.send_modify(|view| {
             next.draining = view.draining && agent.job.running().is_some();
@@ -252,8 +252,8 @@ impl Host {
     }
 
     fn view_settings(&self, agent: &Agent) -> ViewSettings {
-        use crate::ha::observation::Synchronous;
-        use crate::view::node::SynchronousMode;
+        use howdah_core::ha::observation::Synchronous;
+        use howdah_view::node::SynchronousMode;
         ViewSettings {
             ttl: agent.settings.ttl,
             loop_wait: agent.settings.loop_wait,
@@ -277,7 +277,6 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config;
 
     #[test]
     fn tags_are_published_as_they_are_written() {
@@ -303,8 +302,8 @@ tags:
   team: [a, {b: 1}]
 ";
         std::fs::write(&file, text).unwrap();
-        let environment = config::FakeEnvironment::new(&[]);
-        let loaded = config::Config::load(Some(&file), &environment).unwrap();
+        let environment = howdah_config::FakeEnvironment::new(&[]);
+        let loaded = howdah_config::Config::load(Some(&file), &environment).unwrap();
         assert_eq!(loaded.warnings.len(), 1, "{:?}", loaded.warnings);
         assert!(loaded.warnings[0].contains("nostream"));
         let published = serde_json::Value::Object(wire::tags_object(&loaded.config.tags));

@@ -6,30 +6,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_api::StoreSlot;
+use howdah_config::Config;
+use howdah_core::ha::{Eligibility, Reason, Route, Why};
+use howdah_core::member_state::opening::Blocker;
+use howdah_core::member_state::{Data, Database, MemberState, Notes, WalEnd};
+use howdah_core::types::{Lsn, WallTime};
 use howdah_member::roll_call::{ANSWER_TIMEOUT, ListedMembers, Roll};
 use howdah_member::server::LeftServer as _;
+use howdah_peers::Client;
+use howdah_peers::roll_call::Caller;
+use howdah_postgres::directory::{self, left_behind};
+use howdah_postgres::upgrade::marks;
+use howdah_postgres::wal::records;
+use howdah_postgres::{Settings, comparison, control};
+use howdah_stores::StoreDisk;
+use howdah_support::clock;
+use howdah_support::obstacle::retry_while_transient;
+use howdah_view::node::ViewSender;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 
 use super::instance::files::inspect_directory;
-use crate::api::StoreSlot;
-use crate::clock;
-use crate::config::Config;
-use crate::ha::{Eligibility, Reason, Route, Why};
 use crate::host::leadership::leftover::LocalServer;
-use crate::member_state::opening::Blocker;
-use crate::member_state::{Data, Database, MemberState, Notes, WalEnd};
-use crate::peers::Client;
-use crate::peers::roll_call::Caller;
-use crate::postgres::directory::{self, left_behind};
-use crate::postgres::upgrade::marks;
-use crate::postgres::wal::records;
-use crate::postgres::{Settings, comparison, control};
-use crate::stores::StoreDisk;
-use crate::support::obstacle::retry_while_transient;
-use crate::types::{Lsn, WallTime};
-use crate::view::node::ViewSender;
 
 /// How long a contradicted member's server may take to stop cleanly.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -204,7 +204,7 @@ impl ListedMembers for Members {
     async fn own(&self) -> MemberState {
         self.read_store().await;
         let view = self.view.borrow().clone();
-        crate::api::status::member_state(&view, self.store.get())
+        howdah_api::status::member_state(&view, self.store.get())
     }
 
     async fn ask(&self, host: &str, limit: Duration) -> Option<MemberState> {

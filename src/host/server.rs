@@ -4,22 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::cluster::{Cluster, History, Member, Status, wire};
+use howdah_core::ha::Why;
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::{
+    Local, Observation, Outcome, PrimaryProbe, Process, StandbyNames, Upstream,
+};
+use howdah_core::types::{Lsn, MemberName, Moment, Revision, Timeline};
 use howdah_member::agent::instance::Lifecycle;
 use howdah_member::agent::job::Assignment;
 use howdah_member::server::{CheckResults, DirectoryProbe, Event, Notice, SampleError, Server};
-
-use crate::clock;
-use crate::cluster::{Cluster, History, Member, Status, wire};
-use crate::ha::Why;
-use crate::ha::decision::Job;
-use crate::ha::observation::{
-    Local, Observation, Outcome, PrimaryProbe, Process, StandbyNames, Upstream,
-};
-use crate::support::resident;
-use crate::support::systemd;
-use crate::support::telemetry;
-use crate::types::{Lsn, MemberName, Moment, Revision, Timeline};
-use crate::view::node::{Command, Xlog};
+use howdah_support::{clock, resident, systemd, telemetry};
+use howdah_view::node::{Command, Xlog};
 
 use super::instance::callbacks::CallbackState;
 use super::leadership::duplicate_name::published_restart;

@@ -4,32 +4,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_api::ApiSettings;
+use howdah_config::dynamic::{CACHE_FILE, Dynamic, SynchronousMode};
+use howdah_config::{Config, Loaded, WatchdogMode, secrets};
+use howdah_core::cluster::Cluster;
+use howdah_core::ha::observation::{HaSettings, Synchronous, Upstream};
+use howdah_core::lease::stop_margin;
+use howdah_core::moving::is_closed;
+use howdah_core::types::Role;
+use howdah_init::Guard;
+use howdah_postgres::directory::roles;
+use howdah_postgres::files::own_file::write_into_data;
+use howdah_postgres::protocol::ready;
+use howdah_support::telemetry::LogSettings;
 use serde_json::{Map, Value};
-
-use crate::cluster::Cluster;
-use crate::config::dynamic::{Dynamic, SynchronousMode};
-use crate::config::{Config, Loaded, WatchdogMode, secrets};
-use crate::ha::observation::{Settings, Synchronous, Upstream};
-use crate::init::Guard;
-use crate::lease::stop_margin;
-use crate::moving::is_closed;
-use crate::postgres::directory::roles;
-use crate::postgres::ready;
-use crate::types::Role;
 
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
 use super::instance::serving_checks::CheckSettings;
 use super::leadership::watchdog;
 use super::{Agent, FILE_IO_TIMEOUT, Host};
-use crate::postgres::files::own_file::write_into_data;
 
 pub(super) fn core_settings(
     config: &Config,
     dynamic: &Dynamic,
     effective: &Effective,
     may_rewind: bool,
-) -> Settings {
+) -> HaSettings {
     let strict = dynamic.synchronous_mode_strict;
     let count = dynamic.synchronous_node_count;
     let mut tunables = dynamic.tunables.clone();
@@ -39,7 +40,7 @@ pub(super) fn core_settings(
             tunables.silence_failover_timeout,
         ) = (None, None);
     }
-    Settings {
+    HaSettings {
         tunables,
         synchronous: match dynamic.synchronous_mode {
             SynchronousMode::Off => Synchronous::Off,
@@ -80,7 +81,7 @@ pub(super) fn core_settings(
             .unwrap_or(&effective.create_replica_methods)
             .iter()
             .filter_map(|name| effective.method(name)?.get("no_leader"))
-            .any(|value| crate::config::value::parse_bool(value) == Some(true)),
+            .any(|value| howdah_config::value::parse_bool(value) == Some(true)),
         watchdog_required: config.watchdog.mode == WatchdogMode::Required,
         use_slots: effective.use_slots,
         hand_over: true,
@@ -88,14 +89,14 @@ pub(super) fn core_settings(
         reset_margin: Duration::ZERO,
         synchronous_commit: (effective.parameters.get("synchronous_commit")).is_none_or(|level| {
             let level = level.to_lowercase();
-            level != "local" && crate::config::value::parse_bool(&level.into()) != Some(false)
+            level != "local" && howdah_config::value::parse_bool(&level.into()) != Some(false)
         }),
     }
 }
 
 /// Tells init which router to run. During a move there is none, so that a client that lists several addresses finds the ports shut, and goes on to the source.
 pub(super) fn want_router(guard: &Guard, config: &Config, dynamic: &Dynamic) {
-    let router = crate::clients::router::fingerprint(config);
+    let router = howdah_router::fingerprint(config);
     if let Err(error) = guard.router(router.as_deref().filter(|_| !is_closed(&dynamic.document))) {
         tracing::error!("the router settings are unchanged: {error}");
     }
@@ -114,7 +115,7 @@ impl Host {
         self.applied.revision = Some(document.revision);
         match Dynamic::read(&document.data) {
             Ok((dynamic, mut warnings)) => {
-                warnings.extend(crate::config::ignored::of_dynamic(&document.data));
+                warnings.extend(howdah_config::ignored::of_dynamic(&document.data));
                 let (effective, _) = Effective::build(&self.loaded.config, &dynamic, None);
                 warnings.extend(
                     dynamic.unmet_needs(self.loaded.config.site.as_deref(), effective.use_slots),
@@ -171,7 +172,7 @@ impl Host {
                 }
             }
         }
-        let settings = crate::api::Settings::from_config(&self.loaded.config);
+        let settings = ApiSettings::from_config(&self.loaded.config);
         self.task_settings.api.send_replace(Arc::new(settings));
         let declared = self.loaded.config.bootstrap.declared.clone();
         self.task_settings.declared.send_replace(declared);
@@ -194,7 +195,7 @@ impl Host {
         }
         self.loaded = loaded;
         let config = &self.loaded.config;
-        crate::backup::task::configure(config);
+        howdah_backup::task::configure(config);
         let backup = config.backup.clone().map(Arc::new);
         self.task_settings
             .backup
@@ -206,8 +207,8 @@ impl Host {
         self.store.reconfigure(&config.dcs);
         agent.tags = config.tags.clone();
         want_router(&self.guard, config, &self.dynamic);
-        let log = crate::support::telemetry::Settings::from_config(&config.log);
-        if let Err(error) = crate::support::telemetry::apply(&log) {
+        let log = LogSettings::from_config(&config.log);
+        if let Err(error) = howdah_support::telemetry::apply(&log) {
             tracing::error!("the log settings are unchanged: {error:#}");
         }
     }
@@ -307,7 +308,7 @@ impl Host {
             scope: self.loaded.config.scope.clone(),
             effective,
             standby_cluster: self.dynamic.standby_cluster.clone(),
-            name_at_source: crate::config::name_at_source::of(
+            name_at_source: howdah_config::name_at_source::of(
                 &self.loaded.config,
                 &self.dynamic.document,
                 &agent.me,
@@ -376,12 +377,9 @@ impl Host {
             return;
         }
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let shown = data_dir
-            .join(crate::config::dynamic::CACHE_FILE)
-            .display()
-            .to_string();
+        let shown = data_dir.join(CACHE_FILE).display().to_string();
         let text = Value::Object(self.dynamic.document.clone()).to_string();
-        let writing = move || write_into_data(&data_dir, crate::config::dynamic::CACHE_FILE, &text);
+        let writing = move || write_into_data(&data_dir, CACHE_FILE, &text);
         let limit = agent.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {
@@ -394,8 +392,9 @@ impl Host {
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::FakeEnvironment;
+
     use super::*;
-    use crate::config::FakeEnvironment;
 
     #[test]
     fn the_simulator_has_the_settings_of_the_production_mode() {
@@ -413,7 +412,7 @@ mod tests {
         let settings = core_settings(&config, &dynamic, &effective, true);
         let (all, defaults) = (
             format!("{settings:#?}"),
-            format!("{:#?}", Settings::default()),
+            format!("{:#?}", HaSettings::default()),
         );
         let changed = all
             .split_inclusive('\n')

@@ -13,35 +13,40 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context as _;
+use howdah_api::{ApiSettings, StoreSlot};
+use howdah_config::dynamic::{CACHE_FILE, Dynamic, SynchronousMode};
+use howdah_config::secrets::Origin;
+use howdah_config::{
+    Config, Environment as _, IN_CONTAINER, Loaded, ProcessEnvironment, certificates,
+};
+use howdah_core::member_state::opening::Blocker;
+use howdah_core::slots::Retention;
+use howdah_core::types::Moment;
+use howdah_init::Guard;
 use howdah_member::agent::leadership::duplicate_name::Predecessor;
 use howdah_member::agent::{Leftover, Responder, Startup};
+use howdah_member::dcs::Identity;
 use howdah_member::roll_call::Roll;
 use howdah_member::server::LeftServer as _;
+use howdah_peers::Client;
+use howdah_postgres::directory::exchange::contents;
+use howdah_postgres::directory::lock::DirectoryLock;
+use howdah_postgres::directory::{self, DirectoryError};
+use howdah_postgres::process::priority;
+use howdah_postgres::{Settings, upgrade};
+use howdah_stores::Store;
+use howdah_support::clock;
+use howdah_support::obstacle::{self, retry_while_transient};
+use howdah_support::systemd::{Notice, Notifier};
+use howdah_view::node::{CommandReceiver, CommandSender, NodeView, ViewSender};
+use howdah_view::space::Volumes;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::api;
-use crate::clock;
-use crate::config::dynamic::Dynamic;
-use crate::config::{self, Config, Environment as _, Loaded};
-use crate::init::Guard;
-use crate::peers::Client;
-use crate::postgres::directory::exchange::contents;
-use crate::postgres::directory::lock::DirectoryLock;
-use crate::postgres::directory::{self, DirectoryError};
-use crate::postgres::process::priority;
-use crate::postgres::{Settings, upgrade};
-use crate::stores::{self, Identity, Store};
-use crate::support::obstacle::{self, retry_while_transient};
-use crate::tls::issued;
-use crate::view::node::{CommandReceiver, CommandSender, NodeView, ViewSender};
-
 use super::instance::Instance;
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
-use crate::support::systemd::{Notice, Notifier};
-
 use super::instance::server_files::ServerFiles;
 use super::instance::serving_checks::{CheckSettings, HealthChecker};
 use super::leadership::{duplicate_name, failsafe};
@@ -74,8 +79,8 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     prepare_ports(config, &guard)?;
     let (api, commands) = open_api(config, &mut signals).await?;
     let lock = take_volume(config, &api, &mut signals).await?;
-    crate::backup::task::follow_archive(config);
-    crate::backup::task::configure(config);
+    howdah_backup::task::follow_archive(config);
+    howdah_backup::task::configure(config);
     let mut settings = InitialSettings::read(config, &guard);
 
     let ready_anyway = tokio::spawn(async {
@@ -123,11 +128,7 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
 }
 
 fn systemd_notifier() -> Notifier {
-    Notifier::new(
-        config::ProcessEnvironment
-            .variables()
-            .remove("NOTIFY_SOCKET"),
-    )
+    Notifier::new(ProcessEnvironment.variables().remove("NOTIFY_SOCKET"))
 }
 
 /// A signal has asked the agent to stop before its loop began.
@@ -151,9 +152,7 @@ fn prepare_process(config: &Config, guard: &Guard) {
         tracing::warn!("{error}");
     }
     // Elsewhere, PostgreSQL may share its processors with applications, and must not give way to those.
-    let is_container = config::ProcessEnvironment
-        .variables()
-        .contains_key(config::IN_CONTAINER);
+    let is_container = ProcessEnvironment.variables().contains_key(IN_CONTAINER);
     let is_apart = is_container || (config.production.is_some() && priority::has_own_share());
     if is_apart && config.may_have_other_members() {
         priority::put_agent_first();
@@ -163,11 +162,11 @@ fn prepare_process(config: &Config, guard: &Guard) {
 /// Issues the production mode's certificates, and asks init for the router.
 fn prepare_ports(config: &Config, guard: &Guard) -> anyhow::Result<()> {
     if let Some(production) = config.production.clone() {
-        let generation = issued::provide(&production)?;
-        tokio::spawn(issued::keep(production, generation));
+        let generation = certificates::provide(&production)?;
+        tokio::spawn(certificates::keep(production, generation));
     }
     // The certificates are among the router's settings. With a move, only the dynamic configuration says whether it may run.
-    if !crate::moving::is_closed(&config.bootstrap.dcs) {
+    if !howdah_core::moving::is_closed(&config.bootstrap.dcs) {
         super::settings::want_router(guard, config, &Dynamic::default());
     }
     Ok(())
@@ -176,11 +175,11 @@ fn prepare_ports(config: &Config, guard: &Guard) -> anyhow::Result<()> {
 /// The channels to the REST API, which is being served.
 struct OpenApi {
     address: watch::Receiver<SocketAddr>,
-    began: crate::types::Moment,
+    began: Moment,
     view: ViewSender,
-    settings: watch::Sender<Arc<api::Settings>>,
+    settings: watch::Sender<Arc<ApiSettings>>,
     commands: CommandSender,
-    store: api::StoreSlot,
+    store: StoreSlot,
     client: Client,
 }
 
@@ -191,14 +190,14 @@ async fn open_api(
     let now = clock::now();
     let mut view = NodeView::starting(config.name.clone(), &config.scope, now);
     view.group = config.citus.as_ref().map(|citus| citus.group);
-    view.volumes = crate::view::space::Volumes::of(config);
+    view.volumes = Volumes::of(config);
     let (view, views) = watch::channel(Arc::new(view));
     let (sender, commands) = mpsc::channel(64);
-    let (api_settings, api_watch) = watch::channel(Arc::new(api::Settings::from_config(config)));
-    let slot: api::StoreSlot = Arc::new(OnceLock::new());
+    let (api_settings, api_watch) = watch::channel(Arc::new(ApiSettings::from_config(config)));
+    let slot: StoreSlot = Arc::new(OnceLock::new());
     let binding = retry_while_transient(|| {
         let (settings, views, sender) = (api_watch.clone(), views.clone(), sender.clone());
-        api::bind(settings, views, sender, Arc::clone(&slot))
+        howdah_api::bind(settings, views, sender, Arc::clone(&slot))
     });
     let bound = unless_stopped(signals, binding).await??;
     let api = OpenApi {
@@ -246,7 +245,7 @@ async fn take_volume(
     let origin = unless_stopped(signals, volume).await??;
     tracing::info!("{origin}");
     api.settings
-        .send_replace(Arc::new(api::Settings::from_config(config)));
+        .send_replace(Arc::new(ApiSettings::from_config(config)));
     Ok(lock)
 }
 
@@ -304,7 +303,7 @@ struct Joined {
     contradicted: Rc<Notify>,
 }
 
-type Contradiction = JoinHandle<crate::member_state::opening::Blocker>;
+type Contradiction = JoinHandle<Blocker>;
 
 async fn join_cluster(
     config: &Config,
@@ -324,7 +323,7 @@ async fn join_cluster(
         ttl: dynamic.ttl,
         retry_timeout: dynamic.retry_timeout,
     };
-    let guarded = crate::init::enforces_earlier_deadline();
+    let guarded = howdah_init::enforces_earlier_deadline();
     let leftover = Leftover::of(
         leadership::leftover::LocalServer(&effective.settings),
         dynamic.ttl,
@@ -340,8 +339,9 @@ async fn join_cluster(
     if roll.is_none() && !leadership::leftover::LocalServer(&effective.settings).runs() {
         unless_stopped(signals, membership::give_way_to_survivor(config)).await??;
     }
-    let opening =
-        roll_call::retry_start(view, async || stores::open(config, identity.clone()).await);
+    let opening = roll_call::retry_start(view, async || {
+        howdah_stores::open(config, identity.clone()).await
+    });
     let store = unless_stopped(signals, opening).await??;
     if api.store.set(Arc::clone(&store)).is_err() {
         anyhow::bail!("the store was opened twice");
@@ -445,11 +445,11 @@ async fn open_instance(
         scope: config.scope.clone(),
         effective: effective.clone(),
         standby_cluster: dynamic.standby_cluster.clone(),
-        name_at_source: config::name_at_source::of(config, &dynamic.document, &config.name),
+        name_at_source: howdah_config::name_at_source::of(config, &dynamic.document, &config.name),
         bootstrap: config.bootstrap.clone(),
         known_names: None,
         refused: Arc::default(),
-        synchronous: dynamic.synchronous_mode != config::dynamic::SynchronousMode::Off,
+        synchronous: dynamic.synchronous_mode != SynchronousMode::Off,
         is_paused: dynamic.pause,
         waits_for_standbys: false,
         is_quiet: false,
@@ -512,7 +512,7 @@ fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Cont
     let watchdog = crate::host::watchdog::Watchdog::new(
         Box::new(crate::host::watchdog::HostDriver),
         leadership::watchdog::rules(&config.watchdog, dynamic.ttl, dynamic.loop_wait),
-        crate::init::watchdog_left_armed(),
+        howdah_init::watchdog_left_armed(),
     );
     if !joined.answers_failsafe {
         commands = failsafe::spawn_responder(commands, startup.responder.clone());
@@ -562,7 +562,7 @@ fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Cont
         custody: tasks.custody,
         membership: tasks.membership,
         slots: instance::slots::Slots::default(),
-        retention: crate::slots::Retention::default(),
+        retention: Retention::default(),
         server_files,
     };
     (agent, host, commands, joined.contradiction)
@@ -590,17 +590,20 @@ async fn alone(lock: &DirectoryLock, settings: &Settings) -> std::io::Result<()>
 }
 
 /// Completes the passwords. First checks that the data directory's location is writable, because generated passwords are stored beside it.
-fn passwords(config: &mut Config) -> anyhow::Result<config::secrets::Origin> {
+fn passwords(config: &mut Config) -> anyhow::Result<Origin> {
     let place = &config.postgresql;
     if !place.data_dir.exists() {
         obstacle::writable(&place.data_dir)?;
     }
     let superusers = directory::roles::superusers(&place.data_dir);
-    Ok(config::secrets::complete(config, superusers.as_ref())?)
+    Ok(howdah_config::secrets::complete(
+        config,
+        superusers.as_ref(),
+    )?)
 }
 
 fn cached_dynamic(data_dir: &Path) -> Option<serde_json::Map<String, serde_json::Value>> {
-    let path = data_dir.join(crate::config::dynamic::CACHE_FILE);
+    let path = data_dir.join(CACHE_FILE);
     let text = std::fs::read_to_string(&path).ok()?;
     match serde_json::from_str(&text) {
         Ok(serde_json::Value::Object(map)) => Some(map),

@@ -28,16 +28,15 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use howdah_member::task::update_report;
+use howdah_peers::{Client, Members};
+use howdah_postgres::Settings;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::sql::Target;
+use howdah_support::clock;
+use howdah_view::node::{CommandSender, ViewReceiver};
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-
-use crate::clock;
-use crate::peers::{Client, Members};
-use crate::postgres::Settings;
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::sql::Target;
-use crate::view::node::{CommandSender, ViewReceiver};
 
 /// A task's connection to the rest of the agent.
 #[derive(Clone)]
@@ -93,7 +92,7 @@ impl Context {
     fn primary(&self) -> anyhow::Result<Target> {
         let (view, settings) = (self.view.borrow(), self.settings());
         let cluster = view
-            .current_cluster(crate::clock::now())
+            .current_cluster(howdah_support::clock::now())
             .context("the store does not answer")?;
         let leader = cluster
             .leader_member()

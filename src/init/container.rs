@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
+use howdah_support::mounts::is_mount_point;
 use rustix::process::{getegid, geteuid};
-
-use crate::support::mounts::is_mount_point;
 
 /// Takes a test of whether the unprivileged user may read a file. Returns the name and value of each secret variable whose file fails that test.
 type Secrets = fn(&dyn Fn(&Path) -> bool) -> Vec<(String, String)>;
@@ -235,7 +234,7 @@ fn may_read(path: &Path, user: &User) -> bool {
 /// Replaces a file atomically, because one member of a test cluster may write it while the others read it.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_extension(std::process::id().to_string());
-    crate::support::durable::replace(path, &temporary, 0o666, text.as_bytes())
+    howdah_support::durable::replace(path, &temporary, 0o666, text.as_bytes())
 }
 
 /// Whether this is the image's empty data directory, or a volume that was created from it.

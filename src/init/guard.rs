@@ -10,6 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use howdah_core::types::Moment;
 use rustix::fs::OFlags;
 use rustix::net::RecvFlags;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -18,7 +19,6 @@ use super::lifeline;
 use super::message::Message;
 use super::process::ProcessId;
 use super::{GuardError, Init};
-use crate::types::Moment;
 
 /// The internal variable that tells the agent that its standard input is the guard's pipe. It is not a setting. Its value is init's pid, so that a
 /// copy that a grandchild inherits has no effect.
@@ -226,10 +226,10 @@ mod tests {
     use std::io::Read;
     use std::time::Duration;
 
+    use howdah_support::clock;
     use rustix::pipe::{PipeFlags, pipe_with};
 
     use super::*;
-    use crate::clock;
 
     #[test]
     fn without_init_nothing_happens() {

@@ -8,10 +8,6 @@
 //!
 //! `howdah_core::init` has the decisions. [`run`] describes how the container ends.
 
-use howdah_core::types;
-use howdah_member::clock;
-use howdah_support as support;
-
 mod container;
 mod guard;
 mod lifeline;
@@ -31,6 +27,8 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use howdah_core::init::{self as decisions, Ended, Inherited, Machine, describe_exit};
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::SocketType;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
@@ -42,17 +40,16 @@ use signal_hook::consts::signal as number;
 use signal_hook::iterator::backend::SignalDelivery;
 use signal_hook::iterator::exfiltrator::SignalOnly;
 
+use lifeline::Anchor;
+use message::{Lines, Message};
+use router_supervisor::RouterSupervisor;
+
 pub use container::Container;
 pub use guard::{Guard, Lifelines, enforces_earlier_deadline, is_guarded, watchdog_left_armed};
 pub use howdah_core::init::{EXIT_FENCED, EXIT_LOG_QUEUE_FULL, Limits};
 pub use howdah_member::init::{GuardError, Init};
 pub use process::ProcessId;
 pub use process::postmaster_of;
-
-use crate::types::Moment;
-use lifeline::Anchor;
-use message::{Lines, Message};
-use router_supervisor::RouterSupervisor;
 
 /// Of orphans that fail in the same way less than this apart, only the first is logged. A killed postmaster leaves one for each of its sessions.
 const ORPHAN_BURST: Duration = Duration::from_secs(1);
@@ -174,7 +171,7 @@ impl System {
             None => Vec::new(),
         };
         // Not before, because a container that starts as root executes this program once more.
-        crate::support::stop_signals::deliver();
+        howdah_support::stop_signals::deliver();
         if !is_pid1 {
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         }

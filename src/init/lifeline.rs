@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use howdah_core::init::Ended;
 use rustix::cmsg_space;
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::sockopt::set_socket_linger;
@@ -21,7 +22,6 @@ use rustix::net::{
 use rustix::process::Pid;
 
 use super::{describe_exit, say};
-use howdah_core::init::Ended;
 
 /// The sleeping child's argument, longer than any container runs. Not every `sleep` supports `infinity`.
 const FOREVER: &str = "2147483647";

@@ -4,8 +4,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+
 use super::process::ProcessId;
-use crate::types::Moment;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message {

@@ -6,9 +6,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use howdah_support::killed;
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::support::killed;
 
 /// Identifies one process despite pid reuse, by its pid and its start time (field 22 of /proc/PID/stat).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,8 +188,8 @@ mod tests {
         let mut family = stop_with_children(parent).unwrap();
         family.push(parent);
         let is_stopped = |it: &ProcessId| Stat::read(it.pid).is_some_and(|stat| stat.state == 'T');
-        let until = crate::clock::now() + std::time::Duration::from_secs(10);
-        while !family.iter().all(is_stopped) && crate::clock::now() < until {
+        let until = howdah_support::clock::now() + std::time::Duration::from_secs(10);
+        while !family.iter().all(is_stopped) && howdah_support::clock::now() < until {
             std::thread::yield_now();
         }
         let stopped = family.iter().filter(|it| is_stopped(it)).count();

@@ -4,11 +4,11 @@
 use std::process::Command;
 use std::time::Duration;
 
+use howdah_core::init::{Crashes, Ended};
+use howdah_core::types::Moment;
 use rustix::process::{Pid, Signal};
 
 use super::{describe_exit, say};
-use crate::types::Moment;
-use howdah_core::init::{Crashes, Ended};
 
 /// Repeated exits within this time increase the restart delay.
 const CRASH_WINDOW: Duration = Duration::from_secs(60);

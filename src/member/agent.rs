@@ -5,7 +5,7 @@ mod act;
 mod announce;
 mod authority;
 pub mod commands;
-pub mod distance;
+pub(crate) mod distance;
 pub mod instance;
 pub mod job;
 pub mod leadership;
@@ -23,20 +23,19 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
+use howdah_core::cluster::{Cluster, Tags};
+use howdah_core::ha::decision::Decision;
+use howdah_core::ha::observation::{Divergence, HaSettings};
+use howdah_core::ha::{self, Memory, Observation};
+use howdah_core::types::{MemberName, Moment, Role, WallTime};
 use tokio::sync::{oneshot, watch};
 
-use crate::cluster::{Cluster, Tags};
 use crate::dcs::Store;
-use crate::ha::decision::Decision;
-use crate::ha::observation::{Divergence, Settings};
-use crate::ha::{self, Memory, Observation};
 use crate::init::Init;
 use crate::node::{Counters, MembersLedger, OwnFailureReport, RestartOutcome};
 use crate::peers::Peers;
 use crate::roll_call::Roll;
-use crate::types::{MemberName, Moment, Role, WallTime};
 use crate::watchdog::Watchdog;
-
 use leadership::duplicate_name::{Duplicates, Predecessor};
 use leadership::failsafe::{Agreement, PromiseLock, Standing};
 use leadership::lead::Leadership;
@@ -81,7 +80,7 @@ pub struct Agent {
     scope: String,
     pub addresses: Addresses,
     pub tags: Tags,
-    pub settings: Settings,
+    pub settings: HaSettings,
 
     store: Store,
     changes: watch::Receiver<u64>,
@@ -100,7 +99,7 @@ pub struct Agent {
     /// The other members that the configuration lists, if it does.
     pub roll: Option<Rc<Roll>>,
     /// It is forgotten once the cluster is seen to live in the configured store.
-    pub former_store: Option<crate::ha::observation::FormerStore>,
+    pub former_store: Option<howdah_core::ha::observation::FormerStore>,
     pub store_check: other_store::StoreCheck,
     duplicates: Duplicates,
     pub failsafe: Failsafe,
@@ -205,7 +204,7 @@ impl Agent {
     pub fn new(
         startup: Startup,
         predecessor: &Predecessor,
-        settings: Settings,
+        settings: HaSettings,
         tags: Tags,
         addresses: Addresses,
         watchdog: Watchdog,

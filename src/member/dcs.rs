@@ -16,10 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_core::cluster::{Cluster, Leader, Member};
+use howdah_core::types::{MemberName, Revision};
 use tokio::sync::watch;
-
-use crate::cluster::{Cluster, Leader, Member};
-use crate::types::{MemberName, Revision};
 
 /// A request to the store failed. The error says nothing about which member leads.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -57,7 +56,7 @@ pub enum Write<T = ()> {
 
 impl<T> Write<T> {
     /// Whether the store rejected the request or did not answer. Losing a compare-and-set is not a failure.
-    pub fn is_failure(&self) -> bool {
+    pub(crate) fn is_failure(&self) -> bool {
         match self {
             Write::Done(_) | Write::Refused(Refusal::Precondition) => false,
             Write::Refused(Refusal::Rejected(_)) | Write::Unknown(_) => true,
@@ -217,7 +216,7 @@ pub trait Dcs: Send + Sync {
     async fn renew(&self, lease: &Lease) -> Write;
 
     /// Whether the most recently granted or renewed lease is sure to last its whole `ttl`, whatever happens to this node or to the server that it is
-    /// connected to. If not, a leader relies on the lease for a shorter time ([`crate::ha::lease_term`]), and a silent leader is not
+    /// connected to. If not, a leader relies on the lease for a shorter time ([`howdah_core::ha::lease_term`]), and a silent leader is not
     /// replaced early in the synchronous modes.
     fn guarantees_full_ttl(&self) -> bool {
         true

@@ -1,8 +1,7 @@
 //! Who must answer at a member's address, and whether the server that does answer contradicts that.
 
+use howdah_core::types::{MemberName, SystemId};
 use serde_json::{Map, Value};
-
-use crate::types::{MemberName, SystemId};
 
 /// The identity that a member is expected to report.
 #[derive(Debug, Clone, PartialEq, Eq)]

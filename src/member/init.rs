@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::types::Moment;
+use howdah_core::types::Moment;
 
 /// Without init, every call succeeds and does nothing.
 pub trait Init {
@@ -12,8 +12,8 @@ pub trait Init {
 
     /// Arms the guard or moves its deadline. PostgreSQL may stay writable until `deadline`, and not longer.
     ///
-    /// `deadline` is the end of the lease minus [`crate::lease::Margins::fence`]. The stop begins
-    /// [`crate::lease::QUIT_LEAD`] earlier, so that it is complete by then.
+    /// `deadline` is the end of the lease minus [`howdah_core::lease::Margins::fence`]. The stop begins
+    /// [`howdah_core::lease::QUIT_LEAD`] earlier, so that it is complete by then.
     fn set_deadline(&self, deadline: Moment) -> Result<(), GuardError>;
 
     /// Disarms the guard, because this member is no longer a primary (PostgreSQL is stopped or read-only).

@@ -4,12 +4,10 @@
 //! The simulator runs this crate, and a seed must always give the same history. So tasks are local, every `select!` is biased, and nothing is
 //! random. A module logs under the name of the host's module with the same path.
 
-use howdah_core::{backoff, cluster, ha, leader_failure, lease, types};
-
 pub mod agent;
+pub mod move_report;
 pub use agent::server;
 
-pub mod clock;
 pub mod dcs;
 pub mod identity;
 pub mod init;
@@ -19,7 +17,4 @@ pub mod routing;
 pub mod task;
 pub mod watchdog;
 
-pub mod histogram;
-pub mod mutex;
 pub mod node;
-pub mod timestamps;

@@ -2,14 +2,13 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use howdah_core::cluster::Cluster;
+use howdah_core::ha::ledger::{Grantor, Holder};
+use howdah_core::histogram::Histogram;
+use howdah_core::leader_failure::FailureReport;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
 use tokio::sync::watch;
-
-use crate::cluster::Cluster;
-use crate::ha::ledger::{Grantor, Holder};
-use crate::histogram::Histogram;
-use crate::leader_failure::FailureReport;
-use crate::mutex::lock;
-use crate::types::Moment;
 
 /// This member's records of the members' lease. The API reads and answers from them without waiting for the loop.
 #[derive(Debug, Clone)]

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
-
-use crate::cluster::Grant;
-use crate::ha::observation::{Outcome, Peer};
-use crate::leader_failure::LeaderFailure;
-use crate::types::{Lsn, MemberName, SystemId};
+use howdah_core::cluster::Grant;
+use howdah_core::ha::observation::{Outcome, Peer};
+use howdah_core::leader_failure::LeaderFailure;
+use howdah_core::types::{Lsn, MemberName, SystemId};
 
 /// What a peer says about its store.
 pub struct Listing {
@@ -65,7 +64,7 @@ pub trait Peers {
         instance: &str,
         limit: Duration,
     ) -> Option<Duplicate>;
-    /// A connection on which the member sends a heartbeat at this interval, or else at every [`crate::clock::BEAT`].
+    /// A connection on which the member sends a heartbeat at this interval, or else at every [`howdah_support::clock::BEAT`].
     fn connection(&self, to: &Address, every: Option<Duration>) -> Box<dyn Connection>;
     /// Returns `true` if this PostgreSQL answers, and `false` if its host refuses the connection. Otherwise it never returns.
     async fn server_answers(&self, conn_url: &str) -> bool;

@@ -8,13 +8,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use howdah_core::cluster::Cluster;
 use howdah_core::member_state::opening::{self, Blocker};
 use howdah_core::member_state::{AWAY_TIMEOUT, MemberState, RollCall, poll_interval, successors};
+use howdah_core::types::{MemberName, Moment, WallTime};
+use howdah_support::clock;
 use tokio::time::sleep;
-
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::types::{MemberName, Moment, WallTime};
 
 /// How long a member may take to answer.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,7 +97,7 @@ impl Roll {
         roll
     }
 
-    /// See [`crate::ha::Observation::unheard`].
+    /// See [`howdah_core::ha::Observation::unheard`].
     pub(crate) fn unheard(&self, cluster: &Cluster) -> BTreeMap<MemberName, Moment> {
         let has_answered = self.has_answered.borrow();
         let since = |host: &str| {
@@ -194,8 +193,9 @@ impl Roll {
 mod tests {
     use std::rc::Rc;
 
+    use howdah_core::cluster::Member;
+
     use super::*;
-    use crate::cluster::Member;
 
     /// The host `b` answers while this is true, and `c` never does.
     struct Network(Rc<Cell<bool>>);

@@ -6,13 +6,13 @@
 
 mod report;
 
-use core::net::{IpAddr, SocketAddr};
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::time::Duration;
 
+use howdah_core::types::{MemberName, Revision, SystemId};
+
 use crate::identity::{ExpectedIdentity, ReportedIdentity};
-use crate::types::{MemberName, Revision, SystemId};
+use core::net::{IpAddr, SocketAddr};
 
 pub use report::{Availability, ClusterSnapshot, ListedMember, Report};
 

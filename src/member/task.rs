@@ -4,18 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_core::cluster::Cluster;
+use howdah_core::types::{MemberName, Moment, SystemId, Timeline};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::sync::watch::error::RecvError;
-
-use crate::cluster::Cluster;
-use crate::types::{MemberName, Moment, SystemId, Timeline};
 
 /// A member as of the last turn of its loop.
 pub trait MemberView: Send + Sync {
     fn name(&self) -> &MemberName;
     fn scope(&self) -> &str;
-    /// See [`crate::cluster::Member::instance`].
+    /// See [`howdah_core::cluster::Member::instance`].
     fn instance(&self) -> &str;
     /// The server's system identifier, unless that is unknown or the cluster is being created.
     fn system_id(&self) -> Option<&SystemId>;

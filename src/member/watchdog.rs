@@ -10,9 +10,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use howdah_core::lease;
 use rustix::io::Errno;
-
-use crate::lease;
 
 /// The driver that the settings name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -393,7 +392,7 @@ impl Watchdog {
 
     /// Whether a dead predecessor left a device counting.
     #[must_use]
-    pub fn is_armed_by_predecessor(&self) -> bool {
+    pub(crate) fn is_armed_by_predecessor(&self) -> bool {
         matches!(self.state, State::Left(_))
     }
 }

@@ -7,9 +7,10 @@ mod row_versions;
 
 use std::collections::BTreeSet;
 
+use howdah_postgres::sql::{Session, SqlError};
+
 use super::relations::IS_USERS;
 use super::{Broken, listed, pipe, texts};
-use crate::postgres::sql::{Session, SqlError};
 
 const DEFINITIONS: &str = "howdah_move.definitions";
 const ROW_VERSIONS: &str = "howdah_move.catalog";
@@ -163,7 +164,7 @@ fn named_sql(objects: &str) -> String {
 ///
 /// # Errors
 /// A statement fails.
-pub async fn record(source: &Session, local: &Session) -> Result<(), SqlError> {
+pub(crate) async fn record(source: &Session, local: &Session) -> Result<(), SqlError> {
     // A publication of all tables refuses updates of a table without a key.
     let create = format!(
         "CREATE TABLE {DEFINITIONS} (version text, name text); CREATE TABLE howdah_move.columns (name text PRIMARY KEY, versions text)"
@@ -192,7 +193,7 @@ pub(super) async fn began_with_row_versions(local: &Session) -> Result<bool, Sql
 
 /// # Errors
 /// Fails with [`Broken`] if the source's schema differs from the recorded one.
-pub async fn check(source: &Session, local: &Session, database: &str) -> anyhow::Result<()> {
+pub(crate) async fn check(source: &Session, local: &Session, database: &str) -> anyhow::Result<()> {
     if !exists(local, DEFINITIONS).await? {
         local
             .execute(&format!("BEGIN; LOCK {ROW_VERSIONS}"))

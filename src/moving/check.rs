@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use howdah_core::moving::Route;
+use howdah_core::types::PgVersion;
+use howdah_postgres::Settings;
+use howdah_postgres::files::locales::Locales;
+use howdah_postgres::inspection::finding::Finding;
+use howdah_postgres::process::binaries;
+use howdah_postgres::upkeep::pooler::IS_LOOKUP_DATABASE;
 
 use super::listed;
 use super::relations::{IS_USERS, has_contents_sql};
 use super::tools::Tools;
-use crate::moving::Route;
-use crate::postgres::Settings;
-use crate::postgres::files::locales::Locales;
-use crate::postgres::finding::Finding;
-use crate::postgres::pooler::IS_LOOKUP_DATABASE;
-use crate::postgres::process::binaries;
-use crate::types::PgVersion;
 
 /// A route, or `None` for an import while nobody writes.
 pub type Way = Option<Route>;
@@ -30,7 +30,7 @@ pub const ALL_WAYS: &[Way] = &[PHYSICAL, LOGICAL, IMPORT];
 
 /// The beginning of a note that is no warning, because nearly every source has the superuser `postgres`.
 const RESERVED_LOGINS: &str = "in the production mode only the members can log in as";
-pub const DUMPS: &[Way] = &[LOGICAL, IMPORT];
+pub(crate) const DUMPS: &[Way] = &[LOGICAL, IMPORT];
 const LIVE: &[Way] = &[PHYSICAL, LOGICAL];
 
 /// The member that would take the copy.
@@ -188,7 +188,7 @@ impl SourceInventory {
     ///
     /// # Errors
     /// Lists all that stands in this way.
-    pub fn approve(&self, way: Way) -> anyhow::Result<()> {
+    pub(crate) fn approve(&self, way: Way) -> anyhow::Result<()> {
         let (blocking, notes): (Vec<_>, Vec<_>) = self.findings(way).partition(|it| it.blocks);
         if !blocking.is_empty() {
             bail!(

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
+use howdah_config::{Config, Dynamic};
 use howdah_member::task::ViewReceiver;
+use howdah_peers::Client;
+use howdah_postgres::Settings;
 use tokio::sync::watch;
-
-use crate::config::{Config, Dynamic};
-use crate::peers::Client;
-use crate::postgres::Settings;
 
 /// The task's connection to the rest of the agent.
 #[derive(Clone)]

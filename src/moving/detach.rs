@@ -1,12 +1,11 @@
-//! Finds out whether the copy of a cancelled move can be [opened beside its source](crate::moving::detach).
+//! Finds out whether the copy of a cancelled move can be [opened beside its source](howdah_core::moving::detach).
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::cluster::Cluster;
+use howdah_peers::Members;
 use hyper::Method;
-
-use crate::cluster::Cluster;
-use crate::peers::Members;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 const QUESTION: &str = r#"{"action": "probe"}"#;

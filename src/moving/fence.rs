@@ -2,11 +2,11 @@
 //! against superusers, and that a database's owner may set.
 
 use anyhow::{Context as _, bail};
+use howdah_postgres::sql::{Session, SqlError, quote_identifier, quote_literal};
 
 use super::{
     CONTROL_DATABASE, POLL_INTERVAL, Source, listed, publication, relations, slots, texts,
 };
-use crate::postgres::sql::{Session, SqlError, quote_identifier, quote_literal};
 
 /// The first half of the advisory lock's key.
 const LOCK_CLASS: i32 = 0x686f_7764;
@@ -24,7 +24,7 @@ fn sessions_sql() -> String {
     )
 }
 
-/// The only session through which this move changes the fence (see [`crate::moving`]).
+/// The only session through which this move changes the fence (see [`howdah_core::moving`]).
 pub struct Control(Session);
 
 impl Control {
@@ -89,14 +89,14 @@ impl Control {
     ///
     /// # Errors
     /// The query fails.
-    pub async fn open_databases(&self) -> Result<Vec<String>, SqlError> {
+    pub(crate) async fn open_databases(&self) -> Result<Vec<String>, SqlError> {
         let open = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname NOT IN ('template0', 'template1', 'postgres')";
         texts(&self.0, open).await
     }
 
     /// # Errors
     /// A database is open that [`all_databases`] would have listed.
-    pub async fn refuse_open(&self) -> anyhow::Result<()> {
+    pub(crate) async fn refuse_open(&self) -> anyhow::Result<()> {
         let open = self.open_databases().await?;
         anyhow::ensure!(
             open.is_empty(),
@@ -117,7 +117,7 @@ impl Control {
 ///
 /// # Errors
 /// A statement fails.
-pub async fn allow_connections(
+pub(crate) async fn allow_connections(
     session: &Session,
     databases: &[String],
     allows: bool,
@@ -190,7 +190,7 @@ pub async fn check(source: &Session, databases: &[String]) -> anyhow::Result<()>
 ///
 /// # Errors
 /// The source cannot be reached.
-pub async fn all_databases(source: &Source) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn all_databases(source: &Source) -> anyhow::Result<Vec<String>> {
     let session = source.session("postgres").await?;
     let query = format!(
         "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname NOT IN ('template0', 'template1')
@@ -226,7 +226,7 @@ pub async fn provide_role(
 ///
 /// # Errors
 /// A statement fails.
-pub async fn adopt_role(local: &Session) -> Result<(), SqlError> {
+pub(crate) async fn adopt_role(local: &Session) -> Result<(), SqlError> {
     let marked = "SELECT format('COMMENT ON ROLE %I IS NULL;', rolname) FROM pg_roles WHERE starts_with(shobj_description(oid, 'pg_authid'), 'howdah_move')";
     local.execute(&texts(local, marked).await?.concat()).await
 }

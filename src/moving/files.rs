@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::config::server_files;
-use crate::postgres::Settings;
-use crate::postgres::directory::disk;
+use howdah_config::server_files;
+use howdah_postgres::Settings;
+use howdah_postgres::directory::disk;
 
 /// The beginnings of the names of the settings that must not move: paths, log files, TLS, archiving, and the source's own standbys.
 const OF_THE_HOST: [&str; 22] = [
@@ -37,7 +37,7 @@ const OF_THE_HOST: [&str; 22] = [
 ///
 /// # Errors
 /// A file cannot be read or written.
-pub fn forget_host(settings: &Settings) -> anyhow::Result<()> {
+pub(crate) fn forget_host(settings: &Settings) -> anyhow::Result<()> {
     // If an agent has generated postgresql.conf there, this one replaces it.
     let is_generated = settings.data_dir.join("postgresql.base.conf").exists();
     let main = if is_generated {
@@ -55,7 +55,7 @@ pub fn forget_host(settings: &Settings) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// The file cannot be read or written.
-pub fn forget_certificate(settings: &Settings) -> anyhow::Result<()> {
+pub(crate) fn forget_certificate(settings: &Settings) -> anyhow::Result<()> {
     forget(&settings.data_dir, "postgresql.auto.conf", &["ssl"])
 }
 
@@ -91,7 +91,7 @@ fn forget(data_dir: &Path, file: &str, beginnings: &[&str]) -> anyhow::Result<()
 
 /// Whether the data has an unlogged table or sequence, in its default tablespace.
 #[must_use]
-pub fn has_unlogged(data_dir: &Path) -> bool {
+pub(crate) fn has_unlogged(data_dir: &Path) -> bool {
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
     let mut files = entries(&data_dir.join("base")).flat_map(|database| entries(&database.path()));
     files.any(|file| file.file_name().to_string_lossy().ends_with("_init"))

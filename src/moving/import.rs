@@ -16,24 +16,25 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use howdah_config::import::Import;
+use howdah_core::moving::Route;
+use howdah_core::types::PgVersion;
+use howdah_member::move_report::Report;
 use howdah_member::task::ViewReceiver;
+use howdah_postgres::Settings;
+use howdah_postgres::creation::provision;
+use howdah_postgres::files::params::Parameters;
+use howdah_postgres::loader::{Destination, Dump, LINKS_SQL, Loader};
+use howdah_postgres::process::binaries;
+use howdah_postgres::sql::quote_identifier;
+use howdah_support::clock;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use crate::check::{Database, Here, SourceInventory};
-use crate::clock;
-use crate::config::import::Import;
-use crate::loader::{Destination, Dump, LINKS_SQL, Loader};
-use crate::moving::Route;
-use crate::postgres::files::params::Parameters;
-use crate::postgres::process::binaries;
-use crate::postgres::sql::quote_identifier;
-use crate::postgres::{Settings, provision};
-use crate::report::Report;
 use crate::slots::{self, Temporary};
 use crate::subscription::{Pair, PasswordFile};
 use crate::tools::Tools;
-use crate::types::PgVersion;
 use crate::{Source, publication, roles, texts};
 
 pub use configuration::Findings;

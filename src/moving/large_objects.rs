@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use howdah_postgres::sql::{Session, SqlError, quote_identifier};
+
 use super::texts;
-use crate::postgres::sql::{Session, SqlError, quote_identifier};
 
 /// How many objects are compared at once.
 const PAGE: i64 = 1000;
@@ -67,7 +68,7 @@ async fn renamed_roles(
 ///
 /// # Errors
 /// A statement fails.
-pub async fn copy_changed(source: &Session, local: &Session) -> Result<(), SqlError> {
+pub(crate) async fn copy_changed(source: &Session, local: &Session) -> Result<(), SqlError> {
     let renamed = renamed_roles(source, local).await?;
     let mut after = 0;
     while after < u32::MAX {

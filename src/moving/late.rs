@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
+use howdah_postgres::sql::{Session, SqlError, quote_identifier, quote_literal};
+use howdah_postgres::{Settings, loader};
 
 use super::relations::{self, Relation};
 use super::{SESSION_SQL, pipe, texts};
-use crate::loader;
-use crate::postgres::Settings;
-use crate::postgres::sql::{Session, SqlError, quote_identifier, quote_literal};
 
 /// How many sequences one statement reads.
 const SEQUENCE_BATCH: usize = 200;
@@ -20,7 +19,7 @@ const SEQUENCE_BATCH: usize = 200;
 const MAX_SESSIONS: usize = 16;
 
 /// Sessions in one local database, each with the rights of one owner.
-pub struct Owners {
+pub(crate) struct Owners {
     settings: Settings,
     database: String,
     sessions: BTreeMap<String, Session>,
@@ -28,7 +27,7 @@ pub struct Owners {
 
 impl Owners {
     #[must_use]
-    pub fn new(settings: &Settings, database: &str) -> Owners {
+    pub(crate) fn new(settings: &Settings, database: &str) -> Owners {
         Owners {
             settings: settings.clone(),
             database: database.to_owned(),
@@ -59,7 +58,7 @@ impl Owners {
 
 /// Where rows are copied from.
 #[derive(Debug, Clone, Copy)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// The source during a rehearsal, when its clients can put a view in the place of a sequence.
     OpenSource,
     FencedSource,
@@ -155,7 +154,7 @@ async fn copy(
 ///
 /// # Errors
 /// A statement fails.
-pub async fn copy_unstreamed(
+pub(crate) async fn copy_unstreamed(
     source: &Session,
     origin: Origin,
     relations: &[Relation],
@@ -170,7 +169,7 @@ pub async fn copy_unstreamed(
 ///
 /// # Errors
 /// A statement fails.
-pub async fn copy_of_extensions(
+pub(crate) async fn copy_of_extensions(
     source: &Session,
     origin: Origin,
     local: &Session,
@@ -221,7 +220,7 @@ fn stashed(relation: &Relation) -> String {
 ///
 /// # Errors
 /// A statement fails.
-pub async fn stash(source: &Session, mark: &str, keeps: bool) -> anyhow::Result<()> {
+pub(crate) async fn stash(source: &Session, mark: &str, keeps: bool) -> anyhow::Result<()> {
     let mut statements =
         "BEGIN; SET LOCAL session_replication_role = replica; DROP SCHEMA IF EXISTS howdah_move CASCADE; CREATE SCHEMA howdah_move;".to_owned();
     let unlogged: Vec<_> = relations::list(source)
@@ -261,7 +260,7 @@ fn stash_sql(relation: &Relation) -> String {
 ///
 /// # Errors
 /// A statement fails. The call can be repeated.
-pub async fn unstash(local: &Session, owners: &mut Owners) -> anyhow::Result<()> {
+pub(crate) async fn unstash(local: &Session, owners: &mut Owners) -> anyhow::Result<()> {
     let all = relations::list(local).await?;
     let unlogged: Vec<_> = all.iter().filter(|it| it.is_unlogged).collect();
     if unlogged.is_empty() {
@@ -276,7 +275,7 @@ pub async fn unstash(local: &Session, owners: &mut Owners) -> anyhow::Result<()>
 ///
 /// # Errors
 /// A statement fails.
-pub async fn remove_stash(source: &Session, prefix: &str) -> Result<(), SqlError> {
+pub(crate) async fn remove_stash(source: &Session, prefix: &str) -> Result<(), SqlError> {
     match mark_of(source)
         .await?
         .is_some_and(|mark| mark.starts_with(prefix))
@@ -288,7 +287,7 @@ pub async fn remove_stash(source: &Session, prefix: &str) -> Result<(), SqlError
 
 /// The statement that marks a database as having all that the source had at one cutover.
 #[must_use]
-pub fn mark_sql(mark: &str) -> String {
+pub(crate) fn mark_sql(mark: &str) -> String {
     format!("COMMENT ON SCHEMA howdah_move IS {}", quote_literal(mark))
 }
 
@@ -296,7 +295,7 @@ pub fn mark_sql(mark: &str) -> String {
 ///
 /// # Errors
 /// The query fails.
-pub async fn mark_of(session: &Session) -> Result<Option<String>, SqlError> {
+pub(crate) async fn mark_of(session: &Session) -> Result<Option<String>, SqlError> {
     // An ordinary role of the source can make a schema of that name too, whose contents a superuser must not run.
     let query = "SELECT coalesce(obj_description(oid, 'pg_namespace'), '') FROM pg_namespace
         WHERE nspname = 'howdah_move' AND nspowner IN (SELECT oid FROM pg_roles WHERE rolsuper)";
@@ -308,7 +307,7 @@ pub async fn mark_of(session: &Session) -> Result<Option<String>, SqlError> {
 ///
 /// # Errors
 /// A statement fails.
-pub async fn refresh_views(
+pub(crate) async fn refresh_views(
     source: &Session,
     local: &Session,
     owners: &mut Owners,

@@ -1,7 +1,8 @@
 //! Takes a move's own objects out of its copy, and gives the tables back what was suspended.
 
-use crate::postgres::Settings;
-use crate::{late, loader, relations, subscription};
+use howdah_postgres::{Settings, loader};
+
+use crate::{late, relations, subscription};
 
 /// Cleans a cluster that was restored from a backup of a move's copy.
 ///

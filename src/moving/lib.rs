@@ -7,37 +7,28 @@
 //! ordinary roles runs as a superuser here: their tables are read and written by [`super::loader::delegate`]. At the source they are read with
 //! `COPY table TO`, because planning any query on a table evaluates parts of its indexes' expressions.
 
-use howdah_config as config;
-use howdah_core::{cluster, moving, types};
-use howdah_member::clock;
-use howdah_peers as peers;
-use howdah_postgres as postgres;
-use howdah_support as support;
-
-pub mod catalog;
+mod catalog;
 pub mod check;
 mod context;
 pub mod detach;
 pub mod fence;
-pub mod files;
+mod files;
 pub mod import;
-pub mod large_objects;
-pub mod late;
+mod large_objects;
+mod late;
 pub mod leftovers;
-pub mod loader;
-pub mod logins;
-pub mod publication;
-pub mod relations;
-pub mod report;
-pub mod roles;
-pub mod sequences;
-pub mod server_settings;
-pub mod slots;
+mod logins;
+mod publication;
+mod relations;
+mod roles;
+mod sequences;
+mod server_settings;
+mod slots;
 mod source;
-pub mod subscription;
+mod subscription;
 pub mod task;
 pub mod tools;
-pub mod verify;
+mod verify;
 
 pub use context::{Context, Host};
 pub use source::*;

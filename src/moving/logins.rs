@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use howdah_config::hba::{self, HostRule};
+use howdah_postgres::Settings;
+use howdah_postgres::sql::{Session, SqlError, Target};
+use howdah_postgres::upkeep::pooler;
+
 use super::relations::IS_USERS;
 use super::server_settings::{Kind, Setting};
 use super::subscription::Pair;
 use super::{CONTROL_DATABASE, catalog, listed, texts};
-use crate::config::hba::{self, HostRule};
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::{Settings, pooler};
 
 /// A role that may connect to the session's database.
 struct Login {
@@ -125,7 +127,7 @@ fn admitting_rule(
 }
 
 /// Collects the differences of all databases.
-pub struct Comparison<'a> {
+pub(crate) struct Comparison<'a> {
     settings: &'a Settings,
     /// The lines of pg_hba.conf after the cutover.
     rules: &'a [String],
@@ -140,7 +142,7 @@ pub struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     /// # Errors
     /// The local server cannot be queried.
-    pub async fn new(
+    pub(crate) async fn new(
         settings: &'a Settings,
         rules: &'a [String],
         theirs: BTreeMap<String, Setting>,
@@ -204,7 +206,7 @@ impl<'a> Comparison<'a> {
     ///
     /// # Errors
     /// A query fails.
-    pub async fn add(
+    pub(crate) async fn add(
         &mut self,
         pair: &Pair,
         application: Option<(&str, &str)>,
@@ -273,7 +275,7 @@ impl<'a> Comparison<'a> {
             );
             let is_given = |stored: &String| {
                 application.is_some_and(|(name, it)| {
-                    name == role && crate::config::superusers::is_password(stored, it) == Some(true)
+                    name == role && howdah_config::superusers::is_password(stored, it) == Some(true)
                 })
             };
             let method = HostRule::of(&rule).map_or("", |it| it.method);
@@ -383,7 +385,7 @@ impl<'a> Comparison<'a> {
 
     /// The differences, which the user must accept, and the notes.
     #[must_use]
-    pub fn lines(self) -> [Vec<String>; 2] {
+    pub(crate) fn lines(self) -> [Vec<String>; 2] {
         [("Differs", self.differences), ("Note", self.notes)].map(|(label, all)| {
             all.into_iter()
                 .map(|(what, subjects)| {

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_postgres::sql::{Session, SqlError};
 
 use super::{relations, texts};
-use crate::postgres::sql::{Session, SqlError};
 
 /// How long the source's clients may queue behind one of our requests for a lock. It is below the usual `deadlock_timeout`, so that no client becomes
 /// the victim of a deadlock with us.
@@ -55,7 +55,7 @@ async fn alter(source: &Session, table: &str, statements: &str) -> anyhow::Resul
 ///
 /// # Errors
 /// A statement fails, or a table stays locked. [`remove`] undoes what was done.
-pub async fn create(source: &Session, name: &str) -> anyhow::Result<()> {
+pub(crate) async fn create(source: &Session, name: &str) -> anyhow::Result<()> {
     source
         .execute(&format!("CREATE PUBLICATION {name}"))
         .await?;
@@ -86,7 +86,10 @@ pub async fn create(source: &Session, name: &str) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// The query fails.
-pub async fn undoings(source: &Session, name: &str) -> Result<Vec<(String, String)>, SqlError> {
+pub(crate) async fn undoings(
+    source: &Session,
+    name: &str,
+) -> Result<Vec<(String, String)>, SqlError> {
     let query = "SELECT c.oid::regclass::text,
             format('ALTER TABLE ONLY %s REPLICA IDENTITY %s', c.oid::regclass, CASE it[2] WHEN 'd' THEN 'DEFAULT' ELSE 'NOTHING' END)
         FROM pg_publication p, regexp_matches(obj_description(p.oid, 'pg_publication'), '([0-9]+):(.)', 'g') it, pg_class c
@@ -99,7 +102,7 @@ pub async fn undoings(source: &Session, name: &str) -> Result<Vec<(String, Strin
 ///
 /// # Errors
 /// A statement fails, or a table stays locked.
-pub async fn remove(source: &Session, prefix: &str) -> anyhow::Result<()> {
+pub(crate) async fn remove(source: &Session, prefix: &str) -> anyhow::Result<()> {
     let ours = format!(
         "SELECT pubname FROM pg_publication WHERE starts_with(pubname, '{prefix}') AND pubname ~ '^[a-z0-9_]+$'"
     );

@@ -1,7 +1,7 @@
 //! The users' tables and sequences in one database, and what each needs in order to move.
 
-use crate::moving::Route;
-use crate::postgres::sql::{Session, SqlError, quote_identifier};
+use howdah_core::moving::Route;
+use howdah_postgres::sql::{Session, SqlError, quote_identifier};
 
 /// The condition that the relation `c` is a user's. What belongs to an extension is not.
 pub(super) const IS_USERS: &str = "c.oid >= 16384 AND c.relpersistence <> 't'
@@ -52,7 +52,7 @@ pub(super) fn streaming_sql() -> String {
 ///
 /// # Errors
 /// The query fails.
-pub async fn unstreamable(session: &Session, route: Route) -> Result<Vec<String>, SqlError> {
+pub(crate) async fn unstreamable(session: &Session, route: Route) -> Result<Vec<String>, SqlError> {
     let query = match route {
         Route::Physical => format!(
             "SELECT c.oid::regclass FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'u' AND {IS_USERS}"
@@ -107,7 +107,7 @@ pub(super) fn exposure_remedy(names: &[String]) -> String {
 ///
 /// # Errors
 /// There is such a table, or the query fails.
-pub async fn refuse_exposed(session: &Session, only_unlogged: bool) -> anyhow::Result<()> {
+pub(crate) async fn refuse_exposed(session: &Session, only_unlogged: bool) -> anyhow::Result<()> {
     let exposed = super::texts(session, &exposed_sql(only_unlogged)).await?;
     anyhow::ensure!(exposed.is_empty(), exposure_remedy(&exposed));
     Ok(())
@@ -115,7 +115,7 @@ pub async fn refuse_exposed(session: &Session, only_unlogged: bool) -> anyhow::R
 
 /// A table or a sequence.
 #[derive(Debug, Clone)]
-pub struct Relation {
+pub(crate) struct Relation {
     pub oid: u32,
     /// The name with its schema, in quotes.
     pub name: String,
@@ -149,7 +149,7 @@ impl Relation {
 ///
 /// # Errors
 /// The query fails.
-pub async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
+pub(crate) async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
     list_where(session, IS_USERS).await
 }
 
@@ -157,7 +157,7 @@ pub async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
 ///
 /// # Errors
 /// The query fails.
-pub async fn of_extensions(session: &Session) -> Result<Vec<Relation>, SqlError> {
+pub(crate) async fn of_extensions(session: &Session) -> Result<Vec<Relation>, SqlError> {
     list_where(
         session,
         "c.oid IN (SELECT unnest(extconfig) FROM pg_extension)",
@@ -198,7 +198,7 @@ async fn list_where(session: &Session, condition: &str) -> Result<Vec<Relation>,
 ///
 /// # Errors
 /// A statement fails, and nothing is changed.
-pub async fn suspend(local: &Session, only_unlogged: bool) -> Result<(), SqlError> {
+pub(crate) async fn suspend(local: &Session, only_unlogged: bool) -> Result<(), SqlError> {
     let tables =
         format!("relkind = 'r' AND (relpersistence = 'u' OR NOT {only_unlogged}) AND {IS_USERS}");
     local
@@ -232,7 +232,7 @@ pub async fn suspend(local: &Session, only_unlogged: bool) -> Result<(), SqlErro
 ///
 /// # Errors
 /// A statement fails, and nothing is changed.
-pub async fn resume(local: &Session) -> Result<(), SqlError> {
+pub(crate) async fn resume(local: &Session) -> Result<(), SqlError> {
     // The commit is sent apart, so that a call that was given up has no effect later.
     local
         .execute("BEGIN; DO $$ DECLARE it text; BEGIN IF to_regclass('howdah_move.undo') IS NOT NULL THEN

@@ -1,10 +1,11 @@
 //! Copies what `pg_dumpall --roles-only` would. Its script cannot run unchanged on a server that has a superuser, and cannot be edited safely, because
 //! ordinary roles write parts of it. So the source builds each statement from its catalogs, and quotes every name and value.
 
+use howdah_core::types::PgVersion;
+use howdah_postgres::creation::bootstrap::suppress_logging;
+use howdah_postgres::sql::{Session, quote_literal};
+
 use super::check::SourceInventory;
-use crate::postgres::bootstrap::suppress_logging;
-use crate::postgres::sql::{Session, quote_literal};
-use crate::types::PgVersion;
 
 /// The names of roles have no encoding of their own, so they are read in the database that `pg_dumpall` prefers, if the login may enter it.
 const PREFERRED_DATABASE: &str = "postgres";
@@ -33,7 +34,7 @@ const PARAMETER_PRIVILEGES: &str = "SELECT format('SET LOCAL ROLE %I; GRANT %s O
 ///
 /// # Errors
 /// The source cannot be read, or the server rejects a statement.
-pub async fn copy(
+pub(crate) async fn copy(
     inventory: &SourceInventory,
     session: &Session,
     superuser: &str,

@@ -1,11 +1,11 @@
 //! Raises the sequences of a copy whose source is lost, past all values that the source is likely to have handed out.
 
 use anyhow::Context as _;
+use howdah_postgres::sql::Session;
 
 use super::late::Owners;
 use super::relations::{self, Relation};
 use super::texts;
-use crate::postgres::sql::Session;
 
 /// How many values a sequence skips, unless that is more than a hundredth of what it has left.
 const MARGIN: u32 = 1_000_000;
@@ -26,7 +26,7 @@ const USES_SQL: &str = "SELECT pg_get_userbyid(relowner)::text, format('SELECT r
 ///
 /// # Errors
 /// A statement fails. The call can be repeated.
-pub async fn raise(
+pub(crate) async fn raise(
     local: &Session,
     mut owners: Option<&mut Owners>,
 ) -> anyhow::Result<Vec<String>> {

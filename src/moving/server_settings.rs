@@ -6,7 +6,7 @@ use super::CONTROL_DATABASE;
 use super::tools::Tools;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// It changes what a statement does.
     Behaviour,
     /// It changes how fast, or depends on what the host has.
@@ -18,7 +18,7 @@ pub enum Kind {
 }
 
 #[derive(Debug, Clone)]
-pub struct Setting {
+pub(crate) struct Setting {
     /// As `SHOW` prints it.
     pub value: String,
     /// A file, the command line or the environment has set it.
@@ -87,7 +87,7 @@ fn kind_of(name: &str, category: &str) -> Kind {
 ///
 /// # Errors
 /// The source cannot be queried.
-pub async fn read(tools: &Tools) -> anyhow::Result<BTreeMap<String, Setting>> {
+pub(crate) async fn read(tools: &Tools) -> anyhow::Result<BTreeMap<String, Setting>> {
     const LISTED: &str = "SELECT pg_catalog.lower(name), pg_catalog.current_setting(name), setting, boot_val, source, category FROM pg_catalog.pg_settings";
     const WRITTEN: &str = r#"SELECT lower(name), setting FROM pg_file_settings WHERE applied
         UNION ALL SELECT lower(translate(it[1], '-', '_')), it[2] FROM regexp_split_to_table(pg_read_file('postmaster.opts'), '"? "|"\s*$') word,

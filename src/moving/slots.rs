@@ -1,20 +1,20 @@
 //! A move's replication slots at the source. During the copy they are temporary, so a member that dies holds no WAL.
 
 use anyhow::Context as _;
+use howdah_core::types::Lsn;
+use howdah_postgres::sql::session_settings::REMAINING_SETTINGS_SQL;
+use howdah_postgres::sql::{Session, SqlError};
 
 use super::{Broken, POLL_INTERVAL, SESSION_SQL, Source, texts};
-use crate::postgres::session_settings::REMAINING_SETTINGS_SQL;
-use crate::postgres::sql::{Session, SqlError};
-use crate::types::Lsn;
 
 /// The slot that nobody reads, and from which each leader makes the stream's slot. `number` is the database's place in the move's list.
 #[must_use]
-pub fn anchor(name: &str, number: usize) -> String {
+pub(crate) fn anchor(name: &str, number: usize) -> String {
     format!("{name}_{number}_anchor")
 }
 
 /// The slot of a copy. It lasts as long as this value.
-pub struct Temporary {
+pub(crate) struct Temporary {
     /// It must stay idle for as long as the snapshot is needed.
     session: Session,
     name: String,
@@ -27,7 +27,7 @@ impl Temporary {
     ///
     /// # Errors
     /// The source refuses a replication connection or the slot.
-    pub async fn logical(
+    pub(crate) async fn logical(
         source: &Source,
         database: &str,
         name: String,
@@ -52,7 +52,7 @@ impl Temporary {
 
     /// # Errors
     /// The source refuses the slot.
-    pub async fn physical(source: &Source, name: String) -> anyhow::Result<Temporary> {
+    pub(crate) async fn physical(source: &Source, name: String) -> anyhow::Result<Temporary> {
         let session = source.session(&source.first).await?;
         session
             .execute(&format!(
@@ -70,7 +70,7 @@ impl Temporary {
     ///
     /// # Errors
     /// The session has ended, or the source refuses the slot.
-    pub async fn keep_as(self, permanent: &str) -> anyhow::Result<()> {
+    pub(crate) async fn keep_as(self, permanent: &str) -> anyhow::Result<()> {
         let (name, kind) = (
             &self.name,
             if self.start.is_some() {
@@ -93,7 +93,7 @@ impl Temporary {
 ///
 /// # Errors
 /// Fails with [`Broken`] if that is more than `limit`, or if the source has given up WAL that they need.
-pub async fn held(source: &Session, name: &str, limit: u64) -> anyhow::Result<u64> {
+pub(crate) async fn held(source: &Session, name: &str, limit: u64) -> anyhow::Result<u64> {
     let query = "SELECT coalesce(max(pg_current_wal_lsn() - restart_lsn), 0)::bigint, coalesce(bool_or(to_jsonb(s) ->> 'wal_status' = 'lost'), false)
         FROM pg_replication_slots s WHERE starts_with(slot_name, $1::text)";
     let row = source.query_one(query, &[&name]).await?;
@@ -116,7 +116,7 @@ pub async fn held(source: &Session, name: &str, limit: u64) -> anyhow::Result<u6
 ///
 /// # Errors
 /// The query fails.
-pub async fn confirm_commits(source: &Session, name: &str) -> Result<bool, SqlError> {
+pub(crate) async fn confirm_commits(source: &Session, name: &str) -> Result<bool, SqlError> {
     let query = "SELECT FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid WHERE starts_with(slot_name, $1::text) AND sync_state <> 'async'";
     Ok(!source.query(query, &[&name]).await?.is_empty())
 }
@@ -125,7 +125,7 @@ pub async fn confirm_commits(source: &Session, name: &str) -> Result<bool, SqlEr
 ///
 /// # Errors
 /// A statement fails.
-pub async fn remove(source: &Session, prefix: &str) -> Result<(), SqlError> {
+pub(crate) async fn remove(source: &Session, prefix: &str) -> Result<(), SqlError> {
     let attempt = format!(
         "SELECT CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE pg_drop_replication_slot(slot_name)::text END || ''
         FROM pg_replication_slots WHERE starts_with(slot_name, '{prefix}')"
@@ -144,7 +144,11 @@ pub async fn remove(source: &Session, prefix: &str) -> Result<(), SqlError> {
 ///
 /// # Errors
 /// A statement fails.
-pub async fn provide_physical(source: &Session, name: &str, member: &str) -> Result<(), SqlError> {
+pub(crate) async fn provide_physical(
+    source: &Session,
+    name: &str,
+    member: &str,
+) -> Result<(), SqlError> {
     let create = "SELECT pg_create_physical_replication_slot($1::text::name, true)::text WHERE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1::text)";
     source.query(create, &[&name]).await?;
     let free = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid

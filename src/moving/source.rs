@@ -6,12 +6,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use futures_util::future::BoxFuture;
 use futures_util::{SinkExt as _, StreamExt as _};
-
-use crate::config::import::Address;
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::{Credentials, Settings};
-use crate::types::Lsn;
+use howdah_config::import::Address;
+use howdah_core::types::Lsn;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::sql::{Session, SqlError, Target};
+use howdah_postgres::{Credentials, Settings};
 
 /// The beginning of the names of a move's slots and publications, and the name of its schema.
 pub const PREFIX: &str = "howdah_move";
@@ -154,7 +153,7 @@ pub async fn position(session: &Session, query: &str) -> anyhow::Result<Lsn> {
 ///
 /// # Errors
 /// The statement fails.
-pub async fn emit_marker(source: &Session) -> anyhow::Result<Lsn> {
+pub(crate) async fn emit_marker(source: &Session) -> anyhow::Result<Lsn> {
     position(
         source,
         "SELECT pg_logical_emit_message(true, 'howdah_move', ''::text)",
@@ -200,7 +199,7 @@ pub(crate) async fn pipe(
 ///
 /// # Errors
 /// The query fails.
-pub async fn evict_blockers(local: &Session) -> Result<(), SqlError> {
+pub(crate) async fn evict_blockers(local: &Session) -> Result<(), SqlError> {
     let end = "SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE application_name <> 'howdah move' AND backend_type IN ('client backend', 'autovacuum worker')
         AND pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE wait_event_type = 'Lock')";

@@ -6,28 +6,29 @@
 
 use std::path::{Path, PathBuf};
 
+use howdah_core::secret::Secret;
+use howdah_core::types::{Lsn, PgVersion};
+use howdah_postgres::Settings;
+use howdah_postgres::files::conninfo::Conninfo;
+use howdah_postgres::files::write::write_passwords;
+use howdah_postgres::sql::{Session, SqlError, quote_literal};
+
 use super::{Broken, Source, catalog, position, publication, relations, slots, texts};
-use crate::config::Secret;
-use crate::postgres::Settings;
-use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::files::write::write_passwords;
-use crate::postgres::sql::{Session, SqlError, quote_literal};
-use crate::types::{Lsn, PgVersion};
 
 /// Selects the source's position up to which all commits have been applied. It is that of the last keepalive, which the worker reads only between them.
-pub const APPLIED_SQL: &str = "SELECT latest_end_lsn FROM pg_stat_subscription t JOIN pg_subscription s ON s.oid = subid JOIN pg_database d ON d.oid = subdbid
+pub(crate) const APPLIED_SQL: &str = "SELECT latest_end_lsn FROM pg_stat_subscription t JOIN pg_subscription s ON s.oid = subid JOIN pg_database d ON d.oid = subdbid
     WHERE s.subname = 'howdah_move' AND datname = current_database() AND relid IS NULL";
 
 const OURS: &str = "FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid WHERE subname = 'howdah_move' AND datname = current_database()";
 
 /// The file with the source's password. It is removed when this is dropped.
 #[derive(Debug)]
-pub struct PasswordFile(PathBuf);
+pub(crate) struct PasswordFile(PathBuf);
 
 impl PasswordFile {
     /// Removes what an earlier agent has left.
     #[must_use]
-    pub fn absent(settings: &Settings) -> PasswordFile {
+    pub(crate) fn absent(settings: &Settings) -> PasswordFile {
         let file = PasswordFile(format!("{}.move", settings.pgpass.display()).into());
         file.remove();
         file
@@ -35,7 +36,7 @@ impl PasswordFile {
 
     /// # Errors
     /// The file cannot be written.
-    pub fn write(&self, source: &Source) -> anyhow::Result<()> {
+    pub(crate) fn write(&self, source: &Source) -> anyhow::Result<()> {
         let password = source.credentials.password.as_ref().map(Secret::expose);
         let password = password
             .unwrap_or_default()
@@ -46,11 +47,11 @@ impl PasswordFile {
     }
 
     #[must_use]
-    pub fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.0.exists()
     }
 
-    pub fn remove(&self) {
+    pub(crate) fn remove(&self) {
         match std::fs::remove_file(&self.0) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 tracing::warn!("cannot remove {}: {error}", self.0.display());
@@ -82,7 +83,7 @@ fn connection(source: &Source, database: &str, file: &Path) -> String {
 }
 
 /// The two sides of one database.
-pub struct Pair {
+pub(crate) struct Pair {
     pub database: String,
     pub source: Session,
     pub local: Session,
@@ -91,7 +92,7 @@ pub struct Pair {
 impl Pair {
     /// # Errors
     /// One side cannot be reached.
-    pub async fn open(
+    pub(crate) async fn open(
         source: &Source,
         settings: &Settings,
         database: &str,
@@ -109,7 +110,7 @@ impl Pair {
     ///
     /// # Errors
     /// A statement fails.
-    pub async fn subscribe(
+    pub(crate) async fn subscribe(
         &self,
         source: &Source,
         name: &str,
@@ -150,7 +151,7 @@ impl Pair {
     ///
     /// # Errors
     /// A query fails.
-    pub async fn has_stream(&self) -> Result<bool, SqlError> {
+    pub(crate) async fn has_stream(&self) -> Result<bool, SqlError> {
         let slot = texts(
             &self.local,
             &format!("SELECT subslotname {OURS} AND subenabled"),
@@ -164,7 +165,7 @@ impl Pair {
     ///
     /// # Errors
     /// The query fails.
-    pub async fn is_receiving(&self) -> Result<bool, SqlError> {
+    pub(crate) async fn is_receiving(&self) -> Result<bool, SqlError> {
         let query = format!(
             "SELECT 1 FROM pg_stat_subscription JOIN pg_stat_activity USING (pid)
             WHERE subid IN (SELECT s.oid {OURS}) AND received_lsn IS NOT NULL AND backend_start < now() - interval '1s'"
@@ -176,7 +177,7 @@ impl Pair {
     ///
     /// # Errors
     /// Fails with [`Broken`] if the source cannot send all changes that this member lacks.
-    pub async fn take_over(
+    pub(crate) async fn take_over(
         &self,
         source: &Source,
         name: &str,
@@ -218,7 +219,7 @@ impl Pair {
 
     /// # Errors
     /// The statement fails.
-    pub async fn enable(&self) -> Result<(), SqlError> {
+    pub(crate) async fn enable(&self) -> Result<(), SqlError> {
         self.local
             .execute("ALTER SUBSCRIPTION howdah_move ENABLE")
             .await
@@ -228,7 +229,7 @@ impl Pair {
     ///
     /// # Errors
     /// A statement fails.
-    pub async fn note_progress(&self) -> anyhow::Result<Lsn> {
+    pub(crate) async fn note_progress(&self) -> anyhow::Result<Lsn> {
         // A stream that is behind gets no keepalive, but its origin moves with each commit.
         let origin = format!("SELECT pg_replication_origin_progress('pg_' || s.oid, false) {OURS}");
         let note = format!(
@@ -242,7 +243,7 @@ impl Pair {
     ///
     /// # Errors
     /// The statement fails.
-    pub async fn advance_anchor(
+    pub(crate) async fn advance_anchor(
         &self,
         name: &str,
         number: usize,
@@ -259,7 +260,7 @@ impl Pair {
 
 /// # Errors
 /// The statement fails.
-pub async fn disable(local: &Session) -> Result<(), SqlError> {
+pub(crate) async fn disable(local: &Session) -> Result<(), SqlError> {
     local
         .execute("ALTER SUBSCRIPTION howdah_move DISABLE")
         .await
@@ -269,7 +270,7 @@ pub async fn disable(local: &Session) -> Result<(), SqlError> {
 ///
 /// # Errors
 /// A statement fails.
-pub async fn remove(local: &Session) -> Result<(), SqlError> {
+pub(crate) async fn remove(local: &Session) -> Result<(), SqlError> {
     if texts(local, &format!("SELECT 1 {OURS}")).await?.is_empty() {
         return Ok(());
     }

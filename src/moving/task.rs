@@ -1,4 +1,4 @@
-//! The leader's task that moves a live server into this cluster, from the end of the copy on. It takes the steps that [`crate::moving`] plans.
+//! The leader's task that moves a live server into this cluster, from the end of the copy on. It takes the steps that [`howdah_core::moving`] plans.
 //!
 //! Any of its work may be dropped at any await: when a request arrives, and when this member ceases to lead. The next plan begins from the record.
 
@@ -16,21 +16,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use howdah_config::Config;
+use howdah_core::cluster::wire;
+use howdah_core::moving::{self, Action, Move, Phase, Route, Step};
+use howdah_core::secret::Secret;
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Refusal, Write};
+use howdah_member::move_report::{MoveRequest, Moves, Report};
+use howdah_member::task::{MemberView, update_report};
+use howdah_support::{causes, clock};
 use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::clock;
-use crate::cluster::wire;
-use crate::config::{Config, Secret};
 use crate::context::Context;
-use crate::moving::{self, Action, Move, Phase, Route, Step};
-use crate::report::{MoveRequest, Moves, Report};
 use crate::subscription::PasswordFile;
-use crate::support::causes;
 use crate::{Broken, LISTS_ALL, Source};
-use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Refusal, Write};
-use howdah_member::task::MemberView;
-use howdah_member::task::update_report;
 use run::Run;
 
 /// The delay before a retry after a failure.

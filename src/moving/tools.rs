@@ -1,13 +1,13 @@
 //! PostgreSQL's own programs as clients of the source. They understand every option of its URL, and work behind a pooler.
 
 use anyhow::Context as _;
+use howdah_config::import::Address;
+use howdah_core::types::PgVersion;
+use howdah_postgres::Settings;
+use howdah_postgres::files::conninfo::TCP_TIMEOUTS;
+use howdah_postgres::process::binaries;
+use howdah_postgres::sql::session_settings;
 use tokio::process::Command;
-
-use crate::config::import::Address;
-use crate::postgres::files::conninfo::TCP_TIMEOUTS;
-use crate::postgres::process::binaries;
-use crate::postgres::{Settings, session_settings};
-use crate::types::PgVersion;
 
 /// Separates the columns of a result. It is unlikely to occur in a name.
 const FIELD_SEPARATOR: char = '\u{1f}';

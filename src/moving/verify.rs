@@ -7,25 +7,25 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use futures_util::StreamExt as _;
+use howdah_postgres::sql::{Session, SqlError};
 
 use super::late::Owners;
 use super::publication::{LOCK_RETRY_DELAY, displace_vacuum_sql, is_busy};
 use super::relations::Relation;
 use super::subscription::{APPLIED_SQL, Pair};
 use super::{Broken, Source, await_position, catalog, emit_marker, texts};
-use crate::postgres::sql::{Session, SqlError};
 
 /// How long a table's writers may be held while its last changes arrive. After twice as long the source ends the session, in case this member hangs.
 const HOLD_TIMEOUT: Duration = Duration::from_millis(700);
 const ATTEMPTS: u32 = 40;
 /// How long the stream may take to catch up before a comparison.
-pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits until all that the source has acknowledged so far has been applied. The caller limits the wait.
 ///
 /// # Errors
 /// A statement fails.
-pub async fn catch_up(pair: &Pair) -> anyhow::Result<()> {
+pub(crate) async fn catch_up(pair: &Pair) -> anyhow::Result<()> {
     await_position(&pair.local, APPLIED_SQL, emit_marker(&pair.source).await?).await
 }
 
@@ -33,7 +33,7 @@ pub async fn catch_up(pair: &Pair) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// The stream does not catch up.
-pub async fn await_stream(pair: &Pair) -> anyhow::Result<()> {
+pub(crate) async fn await_stream(pair: &Pair) -> anyhow::Result<()> {
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(pair)).await;
     caught_up.ok().with_context(|| {
         format!("the database {} does not catch up with the source; PostgreSQL's log on the leader says why if it is stuck", pair.database)
@@ -44,7 +44,7 @@ pub async fn await_stream(pair: &Pair) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// A table differs, or is never free of writers for long enough.
-pub async fn tables(
+pub(crate) async fn tables(
     source: &Source,
     pair: &Pair,
     relations: &[Relation],
@@ -71,7 +71,7 @@ pub async fn tables(
 ///
 /// # Errors
 /// Fails with [`Broken`] if a table differs.
-pub async fn rewritten(
+pub(crate) async fn rewritten(
     source: Option<&Source>,
     pair: &Pair,
     relations: &[Relation],
@@ -202,7 +202,7 @@ async fn open_snapshots(
 ///
 /// # Errors
 /// A collation that the database uses has another version here.
-pub async fn collations(pair: &Pair) -> anyhow::Result<()> {
+pub(crate) async fn collations(pair: &Pair) -> anyhow::Result<()> {
     let mut query =
         "SELECT concat(collname, ' ', pg_collation_actual_version(oid)) FROM pg_collation
         WHERE oid <> 100 AND oid IN (SELECT unnest(indcollation::oid[]) FROM pg_index)"

@@ -4,15 +4,15 @@
 
 use std::time::Duration;
 
-pub use howdah_member::identity::ExpectedIdentity;
-pub use howdah_member::identity::ReportedIdentity;
+use howdah_core::ha::observation::Peer;
+use howdah_core::types::{MemberName, SystemId};
 use hyper::Method;
 use tokio::sync::mpsc;
 
-use crate::ha::observation::Peer;
-use crate::types::{MemberName, SystemId};
-
 use super::Client;
+
+pub use howdah_member::identity::ExpectedIdentity;
+pub use howdah_member::identity::ReportedIdentity;
 
 impl Client {
     /// Returns the identity of the server at this address, if it is a member of any cluster.

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Mutex;
 
+use howdah_core::mutex::lock;
 use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
@@ -13,7 +14,6 @@ use hyper_util::rt::TokioIo;
 use tokio::task::JoinSet;
 
 use super::{Answer, Stream, receive};
-use crate::mutex::lock;
 
 /// The idle connections, by scheme and authority.
 #[derive(Default)]

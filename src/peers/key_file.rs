@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use howdah_config::secrets;
+use howdah_core::cluster::{ApiKey, Cluster};
+use howdah_core::types::MemberName;
 use serde_json::{Value, json};
-
-use crate::cluster::{ApiKey, Cluster};
-use crate::config::secrets;
-use crate::types::MemberName;
 
 /// What a member remembers of the store about the callers of its REST API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -88,8 +87,9 @@ impl KnownCallers {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::cluster::Member;
+
     use super::*;
-    use crate::cluster::Member;
 
     #[test]
     fn a_member_whose_document_has_expired_stays_what_it_was() {

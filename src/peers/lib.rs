@@ -2,13 +2,8 @@
 //!
 //! Every call has its own deadline from connect to the last byte. A call never retries and never decides anything.
 
-use howdah_config as config;
-use howdah_core::{cluster, ha, leader_failure, member_state, percent, types};
-use howdah_member::{clock, mutex};
-use howdah_support as support;
-
 pub mod end_to_end;
-pub mod events;
+mod events;
 mod identity;
 mod kept;
 pub mod key_file;
@@ -20,6 +15,16 @@ pub mod tls;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use howdah_config::{BasicAuth, Config};
+use howdah_core::cluster::{ApiKey, wire};
+use howdah_core::ha::observation::{Peer, PeerAnswer, Received};
+use howdah_core::secret::Secret;
+use howdah_core::types::{Lsn, MemberName, PgState, SystemId, Timeline};
+use howdah_member::peers::{FailsafePing, FailsafeRelease};
+use howdah_support::clock;
+use howdah_support::dial::{self, Unresolved};
+use howdah_support::url::split_authority;
+use howdah_tls::pem::Fingerprint;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, USER_AGENT};
@@ -33,21 +38,13 @@ use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::cluster::{ApiKey, wire};
-use crate::config::{BasicAuth, Config, Secret};
-use crate::ha::observation::{Peer, PeerAnswer, Received};
-use crate::support::dial::{self, Unresolved};
-use crate::types::{Lsn, MemberName, PgState, SystemId, Timeline};
-use howdah_config::tls::pem::Fingerprint;
+use kept::KeptConnections;
 
-use crate::support::url::split_authority;
-pub use crate::support::url::{address_of, host_of};
-pub use howdah_config::tls::TlsError;
 pub use howdah_member::peers::{Duplicate, FailsafeError};
-use howdah_member::peers::{FailsafePing, FailsafeRelease};
+pub use howdah_support::url::{address_of, host_of};
+pub use howdah_tls::TlsError;
 pub use identity::ReportedIdentity;
 pub use identity::{ExpectedIdentity, Members};
-use kept::KeptConnections;
 
 /// The size limit of a response. A longer one is an error. A status document is a few kilobytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -500,7 +497,7 @@ impl Client {
         instance: &str,
         generation: u64,
         timeout: Duration,
-    ) -> Result<crate::cluster::Grant, String> {
+    ) -> Result<howdah_core::cluster::Grant, String> {
         let body = serde_json::json!({"instance": instance, "edition": generation}).to_string();
         let asking = self.ask(Method::POST, api_url, "lease", Some(&body), timeout);
         let answer = asking.await.map_err(|error| error.to_string())?;
@@ -798,12 +795,12 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::secret::Secret;
     use rustls::crypto::ring;
     use rustls::pki_types::PrivateKeyDer;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::config::Secret;
 
     #[test]
     fn urls() {

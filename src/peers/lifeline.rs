@@ -82,7 +82,7 @@ impl Client {
                 .map(|(name, value)| format!("{name}: {value}\r\n"))
                 .collect();
             // On Kubernetes the session contains a time, whose `+` would arrive as a space.
-            let session = crate::percent::encoded(session);
+            let session = howdah_core::percent::encoded(session);
             let request = format!(
                 "POST /lifeline?session={session}&from={from}&to={to}&clock={clock} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\nContent-Length: 0\r\n{identification}\r\n",
                 target.authority

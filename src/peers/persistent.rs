@@ -8,11 +8,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use howdah_core::leader_failure::{LeaderFailure, THROTTLED};
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-use crate::clock;
-use crate::leader_failure::{LeaderFailure, THROTTLED};
-use crate::types::Moment;
 
 use super::{Client, Stream, Target};
 
@@ -37,7 +36,7 @@ pub struct MonitoredPeer {
     line: ConnectionState,
     /// The peer sends no heartbeats, so it must be polled.
     must_be_asked: bool,
-    /// The interval between heartbeats, if it is not [`BEAT`](crate::clock::BEAT).
+    /// The interval between heartbeats, if it is not [`BEAT`](howdah_support::clock::BEAT).
     every: Option<Duration>,
     /// What the last heartbeat has said.
     pub failure: Option<LeaderFailure>,
@@ -167,7 +166,7 @@ impl MonitoredPeer {
         !answer.is_empty()
     }
 
-    /// Waits for the next heartbeat of a peer that has just answered. The peer sends one every [`BEAT`](crate::clock::BEAT) by itself.
+    /// Waits for the next heartbeat of a peer that has just answered. The peer sends one every [`BEAT`](howdah_support::clock::BEAT) by itself.
     /// Returns `false` if it does not send heartbeats, or has stopped.
     pub async fn beats(&mut self) -> bool {
         match std::mem::take(&mut self.line) {

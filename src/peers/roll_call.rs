@@ -1,15 +1,15 @@
-//! The roll call over the REST API: the question `GET /patroni?holdings` to another member (`crate::member_state`).
+//! The roll call over the REST API: the question `GET /patroni?holdings` to another member (`howdah_core::member_state`).
 //!
 //! The question is a parameter of an existing route, so that a member which does not know it, such as Patroni, still shows that it is there.
 
 use std::time::Duration;
 
+use howdah_config::{Config, HostPort};
+use howdah_core::member_state::{MemberState, wire};
 use hyper::Method;
 use serde_json::Value;
 
 use crate::Client;
-use crate::config::{Config, HostPort};
-use crate::member_state::{MemberState, wire};
 
 /// The parameter of the request, and the field of the answer.
 pub const PARAMETER: &str = "holdings";
@@ -70,8 +70,9 @@ fn parse(body: &str) -> Option<MemberState> {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::member_state::Data;
+
     use super::*;
-    use crate::member_state::Data;
 
     #[test]
     fn a_member_that_does_not_know_the_question_is_neither_empty_nor_away() {

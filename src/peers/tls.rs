@@ -1,10 +1,10 @@
 //! Builds the REST client's TLS configuration from the `ctl` settings: which servers to trust, and which certificate to present.
 
+use howdah_tls::client::{self, Identity, Trust};
+use howdah_tls::pem::{Pem, TlsError};
 use rustls::ClientConfig;
 
 use super::{ClientSettings, Verify};
-use howdah_config::tls::client::{self, Identity, Trust};
-use howdah_config::tls::pem::{Pem, TlsError};
 
 pub fn client_config(settings: &ClientSettings) -> Result<ClientConfig, TlsError> {
     let authorities = || match &settings.cacert {

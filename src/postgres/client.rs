@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
+use howdah_core::secret::Secret;
+use howdah_core::types::PgVersion;
 use tokio::process::Command;
 
-use crate::config::Secret;
 use crate::directory::major_version;
 use crate::files::conninfo::{Conninfo, SERVICE, Upstream};
 use crate::files::render::fits_password_file;
 use crate::files::write::write_passwords;
-use crate::session_settings;
-use crate::types::PgVersion;
+use crate::sql::session_settings;
 use crate::{Credentials, Settings};
 
 /// Timeouts that would end a tool's session while it waits for the tool's other sessions. Each comes with the first release that has it, because a
@@ -63,7 +63,7 @@ impl Settings {
     }
 
     /// Settings that turn off those [`SESSION_TIMEOUTS`] that this server has, so that a tool's session is not ended for being idle.
-    pub fn disabled_timeouts(&self) -> Vec<(&'static str, &'static str)> {
+    pub(crate) fn disabled_timeouts(&self) -> Vec<(&'static str, &'static str)> {
         let version = major_version(&self.data_dir).unwrap_or(PgVersion(0));
         let limits = SESSION_TIMEOUTS
             .iter()

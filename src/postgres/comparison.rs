@@ -1,17 +1,19 @@
 //! Gathers the facts by which [`judge`] tells whether this node's history is a prefix of the leader's. Nothing writes to the local WAL before that.
 
+use howdah_core::types::{Lsn, PgVersion, Timeline};
+
 use super::Settings;
 use super::control::{self, ControlData, ControlState};
 use super::files::conninfo::Upstream;
-use super::sql::{Ancestor, Session, SqlError, Target};
-pub use crate::types::history::{HistoryEntry, parse_history};
-use crate::types::{Lsn, PgVersion, Timeline};
+use super::sql::{Session, SqlError, Target};
 use crate::wal::content::{Lineage, LocalWal};
 use crate::wal::history::{history_file, newest_timeline, read_history};
 use crate::wal::records::{self, End};
 use crate::wal::torn_record::Skipped;
 use crate::wal::upstream::UpstreamWal;
 use crate::wal::{recovery, recycled};
+
+pub use howdah_core::types::history::{HistoryEntry, parse_history};
 pub use howdah_core::wal::comparison::{Content, LocalPosition, Relation, judge};
 
 /// The first release that reports on a replication connection whether the server is in recovery.
@@ -29,16 +31,6 @@ pub enum Server {
         /// A position up to which it has reported its replay.
         replayed: Option<Lsn>,
     },
-}
-
-impl From<Ancestor> for HistoryEntry {
-    fn from(ancestor: Ancestor) -> Self {
-        HistoryEntry {
-            timeline: ancestor.timeline,
-            switch_point: ancestor.switch,
-            reason: ancestor.reason,
-        }
-    }
 }
 
 /// What a comparison with the leader has found.
@@ -91,11 +83,7 @@ async fn compare(
     // The leader is asked second, so that it is never behind a standby that streams from it.
     let leader = session.identify_system().await.map_err(unanswered)?;
     let history = session.timeline_history(leader.timeline).await;
-    let history: Vec<HistoryEntry> = history
-        .map_err(unanswered)?
-        .into_iter()
-        .map(Into::into)
-        .collect();
+    let history = history.map_err(unanswered)?;
     let leaders = Lineage::new(&history, leader.timeline);
     let files = |local: &Local| LocalWal::of(settings, version, &control, local.position.timeline);
     let fork = |local: &Local| files(local).lineage().divergence_point(&leaders).at;

@@ -9,13 +9,15 @@ mod record;
 use std::path::Path;
 use std::time::Duration;
 
+use howdah_core::types::{Lsn, PgVersion, SystemId, Timeline};
+
 use super::Settings;
-pub use crate::ha::observation::ControlState;
 use crate::process::binaries::{ToolError, run_checked};
 use crate::process::watch::Watch;
-use crate::types::{Lsn, PgVersion, SystemId, Timeline};
-pub(super) use crc32c::crc32c;
 use record::{Kind, RecordHeader};
+
+pub(super) use crc32c::crc32c;
+pub use howdah_core::ha::observation::ControlState;
 
 /// The contents of the control file. A setting is `None` if this release does not record it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,7 +135,7 @@ pub fn read_file(data_dir: &Path) -> Result<ControlData, ControlError> {
 
 /// The catalog version in the control file, which every release stores at the same offset. Returns `None` if the file cannot be read.
 #[must_use]
-pub fn catalog_version(data_dir: &Path) -> Option<u32> {
+pub(crate) fn catalog_version(data_dir: &Path) -> Option<u32> {
     let bytes = std::fs::read(data_dir.join("global/pg_control")).ok()?;
     Bytes(&bytes).u32(12)
 }

@@ -14,16 +14,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::declared::Declared;
 use serde::{Deserialize, Serialize};
 
 use super::Settings;
-use super::bootstrap::suppress_logging;
 use super::sql::{Session, SqlError, Target};
-use crate::config::declared::Declared;
+use crate::creation::bootstrap::suppress_logging;
 use catalog::Catalog;
 use memory::Keys;
+use record::DeclaredRecord;
+
 pub use memory::{List, Memory};
-use record::Record;
 
 /// The time for one statement. A commit may wait for a standby, and an extension's script may be long.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -125,7 +126,7 @@ struct Step {
     done: String,
     statement: String,
     /// The statement ends with `PASSWORD`, and this verifier follows.
-    verifier: Option<crate::config::Secret>,
+    verifier: Option<howdah_core::secret::Secret>,
 }
 
 /// One walk over the entries. It can be dropped at any point, because the next one starts from the server's state.
@@ -138,9 +139,9 @@ pub struct Run {
     session: Arc<Session>,
     is_in_transaction: bool,
     catalog: Catalog,
-    record: Record,
+    record: DeclaredRecord,
     /// The record as the server has it.
-    stored: Record,
+    stored: DeclaredRecord,
     /// The keys of the declared roles, in the form of the records.
     wanted: BTreeMap<String, Keys>,
     /// What this run's open transaction has applied.

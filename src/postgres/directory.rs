@@ -11,8 +11,8 @@ pub mod left_behind;
 pub mod lock;
 pub mod membership;
 pub mod misplaced;
-pub mod outside;
-pub mod own_files;
+pub(crate) mod outside;
+pub(crate) mod own_files;
 pub mod promotion;
 pub mod receive_stop;
 mod removal;
@@ -26,9 +26,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use howdah_core::ha::observation::Unusable;
+use howdah_core::types::PgVersion;
+
 use crate::files::write::FileError;
-use crate::ha::observation::Unusable;
-use crate::types::PgVersion;
 
 pub use filling::fill;
 pub use removal::{Removal, remove};
@@ -498,7 +499,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let data = cluster(root.path());
         let version = fs::read(data.join("PG_VERSION")).unwrap();
-        unusable::mark(&data, crate::ha::observation::Damage::HalfRewound).unwrap();
+        unusable::mark(&data, howdah_core::ha::observation::Damage::HalfRewound).unwrap();
         let error = check_startable(&data).unwrap_err().to_string();
         assert!(error.contains("pg_rewind did not finish"), "{error}");
         assert!(matches!(contents(&data), Ok(Contents::Cluster(_))));

@@ -1,6 +1,6 @@
 //! The settings that a server runs with, and the files that hold them.
 
-pub mod atomic_write;
+pub(crate) mod atomic_write;
 pub mod changes;
 pub mod conninfo;
 pub mod introspect;
@@ -10,9 +10,9 @@ pub mod options;
 pub mod own_file;
 pub mod params;
 pub mod promotion_deadline;
-pub mod quantity;
+pub(crate) mod quantity;
 pub mod render;
-pub mod user_edits;
+pub(crate) mod user_edits;
 pub mod validate;
 pub mod version_rules;
 pub mod write;

@@ -7,70 +7,36 @@
 //! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It needs almost no locks, because
 //! its functions are called by the agent's single job and by its observation.
 
-use howdah_config as config;
-use howdah_core::{cluster, declared as rule, ha, lease, percent, slots, types};
-use howdah_member::{clock, mutex, timestamps};
-use howdah_support as support;
-
-pub mod application;
-pub mod bootstrap;
-pub mod buffers;
-pub mod citus;
 mod client;
-pub mod clone;
-pub mod collations;
 pub mod comparison;
-pub mod conflicts;
 pub mod control;
-pub mod copies;
+pub mod creation;
 pub mod declared;
 pub mod directory;
-pub mod drain;
-pub mod exposure;
 pub mod files;
-pub mod finding;
-pub mod hazards;
-pub mod idle;
-pub mod majors;
-pub mod needs;
-pub mod observe;
+pub mod inspection;
+pub mod loader;
 pub mod operations;
-pub mod pooler;
-pub mod probe;
 pub mod process;
-pub mod production;
 pub mod promote;
 #[cfg(test)]
 mod properties;
-pub mod provision;
-pub mod ready;
+pub mod protocol;
 pub mod rewind;
-pub mod scratch;
-pub mod scripts;
-pub mod search_path;
-pub mod session_settings;
-mod shared_name;
-pub mod single_user;
-pub mod skipped_history;
+pub mod server;
 pub mod sql;
-pub mod statistics;
-pub mod status;
-pub mod stop;
-pub mod subscriptions;
 #[cfg(test)]
 mod test_hooks;
-pub mod tls;
 pub mod upgrade;
-pub mod usage;
+pub mod upkeep;
 pub mod wal;
-pub mod wire;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::Secret;
+use howdah_core::secret::Secret;
 
 /// Another cluster's server, and how to log in to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,7 +101,7 @@ impl Settings {
 
     /// The credentials for connections that rewind a node or read another node's files (spec §10.2: from 11 on).
     #[must_use]
-    pub fn rewind_credentials(&self, version: crate::types::PgVersion) -> &Credentials {
+    pub fn rewind_credentials(&self, version: howdah_core::types::PgVersion) -> &Credentials {
         match &self.rewind {
             Some(rewind) if version.at_least(11) => rewind,
             _ => &self.superuser,
@@ -170,7 +136,7 @@ impl Settings {
 
     /// The host of local TCP connections, as configured.
     #[must_use]
-    pub fn local_tcp_host(&self) -> &str {
+    pub(crate) fn local_tcp_host(&self) -> &str {
         local_tcp_host(&self.listen_addresses)
     }
 

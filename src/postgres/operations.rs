@@ -1,5 +1,5 @@
 //! The order of steps in the jobs that change a data directory. What needs a server or the agent is passed in as a future, so the tests run these
-//! very functions, and interrupt them at every call. A clone's steps are in [`super::clone`].
+//! very functions, and interrupt them at every call. A clone's steps are in [`crate::creation::clone`].
 
 #[cfg(test)]
 mod tests;
@@ -8,17 +8,18 @@ use std::future::pending;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use howdah_core::ha::observation::ControlState;
+use howdah_core::types::{PgVersion, SystemId};
 
-use super::clone::Progress;
 use super::directory::exchange::{self, Replacement, contents};
 use super::directory::{self, Contents, DirectoryError, Removal, disk, own_files};
 use super::rewind::{self, RewindError, RewindRequest, own_wal};
-use super::single_user;
 use super::upgrade::{Prepared, marks};
 use super::wal::spool::Spool;
-use super::{Settings, bootstrap, control};
-use crate::ha::observation::ControlState;
-use crate::types::{PgVersion, SystemId};
+use super::{Settings, control};
+use crate::creation::bootstrap;
+use crate::creation::clone::Progress;
+use crate::server::single_user;
 
 /// What the directory contains, for the agent that holds its lock.
 pub fn observe(data_dir: &Path) -> Result<Contents, DirectoryError> {

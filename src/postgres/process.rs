@@ -16,7 +16,7 @@ pub mod pidfile;
 pub mod priority;
 pub mod start;
 pub mod start_log;
-pub mod watch;
+pub(crate) mod watch;
 
 use std::fs;
 use std::io;
@@ -25,6 +25,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_support::{clock, killed};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::OwnedFd;
 use rustix::process::{
@@ -32,9 +34,6 @@ use rustix::process::{
 };
 
 use super::Settings;
-use crate::clock;
-use crate::support::killed;
-use crate::types::Moment;
 
 /// A handle to a process, which need not be our child.
 #[derive(Debug, Clone)]
@@ -426,7 +425,7 @@ pub(super) fn kill_tree_now(process: &Process, limit: Duration) {
 }
 
 /// Kills all these processes and waits until they have ended.
-pub async fn kill_all(processes: &[Process]) {
+pub(crate) async fn kill_all(processes: &[Process]) {
     for process in processes {
         let _ = process.signal(Signal::KILL);
     }

@@ -17,7 +17,7 @@ use crate::files::write::FileError;
 use crate::process::{self, Postmaster, Process};
 
 /// How long [`stop_wal_receiver`] waits for the WAL receiver to exit.
-pub const RECEIVER_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const RECEIVER_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay before the startup process is first woken. It grows by half each time, up to a second.
 const FIRST_WAKEUP_DELAY: Duration = Duration::from_millis(3);

@@ -1,16 +1,16 @@
 //! Seeded property tests for the parsers that this project has written itself. Whatever is written is read back, and no input causes a panic.
 
+use howdah_config::{server_files, yaml};
+use howdah_core::types::history::{HistoryEntry, parse_history};
+use howdah_core::types::{Lsn, Timeline};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
-use crate::config::{server_files, yaml};
 use crate::files::conninfo::{Conninfo, Upstream};
 use crate::files::params::Parameters;
 use crate::files::render;
-use crate::types::history::{HistoryEntry, parse_history};
-use crate::types::{Lsn, Timeline};
 
 const SEEDS: u64 = 3000;
 

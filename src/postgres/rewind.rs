@@ -2,31 +2,31 @@
 //!
 //! This module does not choose between rewinding and a new clone, and does not stop or start the server.
 
-pub mod own_wal;
+pub(crate) mod own_wal;
 mod replay;
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
+use howdah_core::ha::observation::Damage;
+use howdah_core::secret::Secret;
+use howdah_core::types::PgVersion;
 use serde_json::Value;
 use tokio::process::Command;
 
 use self::own_wal::OwnWal;
 use super::Settings;
 use super::client::secrets_for_tool;
-use super::clone::Progress;
 use super::control;
 use super::files::conninfo::{Conninfo, Upstream};
-use super::session_settings;
 use super::sql::{SqlError, Target};
-use crate::config::Secret;
+use crate::creation::clone::Progress;
 use crate::directory::{self, membership, unusable};
 use crate::files::options::{self, FORBIDDEN_REWIND, OptionProblem};
 use crate::files::write::{FileError, write_member_passwords};
-use crate::ha::observation::Damage;
 use crate::process::binaries::{self, ToolError, ToolOutput};
 use crate::process::output::in_message;
-use crate::types::PgVersion;
+use crate::sql::session_settings;
 use crate::wal::archive;
 
 /// Makes sure that the source's control file has its current timeline (§10.5). pg_rewind reads the timeline there, and a newly promoted primary
@@ -142,7 +142,7 @@ pub async fn run(
 ///
 /// # Errors
 /// Fails like [`run`].
-pub async fn run_reporting(
+pub(crate) async fn run_reporting(
     request: &RewindRequest<'_>,
     progress: &Progress,
     cancelled: impl Future<Output = ()>,

@@ -10,7 +10,7 @@ mod rehearsal;
 pub mod slots;
 mod sorting;
 pub mod standby;
-pub mod user_files;
+pub(crate) mod user_files;
 
 use std::fs;
 use std::io;
@@ -18,13 +18,13 @@ use std::num::NonZero;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use howdah_core::secret::Secret;
+use howdah_core::types::PgVersion;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::process::Command;
 
 use crate::Settings;
-use crate::collations::StaleObjects;
-use crate::config::Secret;
 use crate::control::{self, ControlData, ControlError};
 use crate::directory::exchange::{ExchangeError, Replacement};
 use crate::directory::{Removal, disk, remove, with_suffix};
@@ -36,9 +36,8 @@ use crate::process::binaries::{self, ToolError, ToolOutput};
 use crate::process::output::in_message;
 use crate::process::{self, Process};
 use crate::sql::{Session, SqlError, Target};
-use crate::subscriptions;
-use crate::types::PgVersion;
-
+use crate::upkeep::collations::StaleObjects;
+use crate::upkeep::subscriptions;
 use sorting::CollationReindex;
 
 /// The configuration files of the new and the old server during the upgrade. Like the access file [`HBA_FILE`], they are in the working directory.

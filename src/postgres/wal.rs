@@ -19,13 +19,13 @@ pub mod silent_archive;
 pub mod slot_copy;
 pub mod slots;
 pub mod spool;
-pub mod torn_record;
-pub mod upstream;
+pub(crate) mod torn_record;
+pub(crate) mod upstream;
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::types::PgVersion;
+use howdah_core::types::PgVersion;
 
 /// The WAL directory of existing data. It has another name before PostgreSQL 10.
 #[must_use]

@@ -3,10 +3,10 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::{DcsError, Expect, Refusal, Timings, Write};
-use crate::clock;
-use crate::mutex::lock;
-use crate::types::Moment;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_member::dcs::{DcsError, Expect, Refusal, Timings, Write};
+use howdah_support::clock;
 
 /// The minimum time for a later step of one call.
 pub(super) const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);

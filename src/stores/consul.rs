@@ -15,24 +15,24 @@ use std::sync::{Arc, Mutex as Blocking};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_config::DcsSection;
+use howdah_core::cluster::{Cluster, Leader, Member, wire};
+use howdah_core::mutex::lock;
+use howdah_core::types::{MemberName, Moment, Revision};
+use howdah_member::dcs::keys::{self, Keys};
+use howdah_member::dcs::{
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
+};
+use howdah_support::clock;
+use howdah_tls::client::{Identity as TlsIdentity, Tls, Trust};
 use tokio::sync::{Mutex, watch};
 
 use self::agent::{Agent, Op, Outcome, SessionReply};
 use self::service::Registration;
 use super::calls::{Failure, failed, may_be_ours, nameless, read_in_time};
 use super::copy::{self, KeyCache, Stored};
-use super::keys::{self, Keys};
 use super::limit::SizeLimit;
 use super::watching::WatchTask;
-use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
-};
-use crate::clock;
-use crate::cluster::{Cluster, Leader, Member, wire};
-use crate::config::{self, DcsSection};
-use crate::mutex::lock;
-use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
-use crate::types::{MemberName, Moment, Revision};
 
 /// How members are registered as a service.
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ struct ServiceSettings {
 
 impl ServiceSettings {
     /// Returns `None` if no service is wanted.
-    fn of(section: &config::Consul) -> Option<Self> {
+    fn of(section: &howdah_config::Consul) -> Option<Self> {
         section.register_service.then(|| ServiceSettings {
             tags: section.service_tags.clone(),
             check_interval: section.service_check_interval.clone(),
@@ -62,7 +62,7 @@ impl ServiceSettings {
 /// Fails if the settings can never work: an invalid URL or an unreadable certificate.
 pub fn connect(
     identity: &Identity,
-    settings: &config::Consul,
+    settings: &howdah_config::Consul,
     scope: &str,
 ) -> anyhow::Result<Arc<Consul>> {
     let trust = match &settings.tls.cacert {

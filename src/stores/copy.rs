@@ -9,14 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use howdah_core::cluster::Cluster;
+use howdah_core::cluster::wire::{self, Entry};
+use howdah_core::mutex::lock;
+use howdah_core::types::{MemberName, Moment, Revision};
+use howdah_member::dcs::{keys, wakeup};
+use howdah_support::clock;
 use tokio::sync::{Notify, watch};
-
-use super::{keys, wakeup};
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::cluster::wire::{self, Entry};
-use crate::mutex::lock;
-use crate::types::{MemberName, Moment, Revision};
 
 /// One key as the store has it.
 #[derive(Debug, Clone, PartialEq, Eq)]

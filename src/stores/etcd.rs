@@ -12,6 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_config::DcsSection;
+use howdah_core::cluster::{Cluster, Leader, Member};
+use howdah_core::percent;
+use howdah_core::types::{MemberName, Moment, Revision};
+use howdah_member::dcs::keys::{self, Keys};
+use howdah_member::dcs::{
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
+};
+use howdah_support::clock;
 use hyper::Method;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -22,22 +31,13 @@ use super::calls::{
     Failure, MIN_STEP_TIMEOUT, RequestKind, failed, may_be_ours, nameless, read_in_time,
 };
 use super::copy::{self, Contents, KeyCache, Stored};
-use super::keys::{self, Keys};
 use super::watching::WatchTask;
-use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
-};
-use crate::clock;
-use crate::cluster::{Cluster, Leader, Member};
-use crate::config::{self, DcsSection};
-use crate::percent;
-use crate::types::{MemberName, Moment, Revision};
 
 /// Opens the store without sending anything, so an unreachable store is noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
 /// Fails if the settings can never work: no host, an invalid address, or an unreadable certificate.
-pub fn connect(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Arc<Etcd>> {
+pub fn connect(identity: &Identity, settings: &howdah_config::Etcd) -> anyhow::Result<Arc<Etcd>> {
     let pool = Arc::new(Pool::new(identity, settings)?);
     let keys = Keys::of(identity);
     let copy = Arc::new(KeyCache::new(identity.name.clone()));

@@ -21,28 +21,28 @@ use etcd_client::{
     Client, Compare, CompareOp, DeleteOptions, Error, KeyValue, PutOptions, Txn, TxnOp,
     TxnOpResponse, TxnResponse,
 };
+use howdah_config::DcsSection;
+use howdah_core::cluster::{Cluster, Leader, Member, wire};
+use howdah_core::types::{MemberName, Moment, Revision};
+use howdah_member::dcs::keys::{self, Keys};
+use howdah_member::dcs::{
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
+};
+use howdah_support::clock;
 use tokio::sync::watch;
 
 use self::pool::{Answer, Failure, HistoryPosition, Pool, RequestKind};
 use self::watcher::{count, model_revision, revision};
 use super::calls::{may_be_ours, nameless, read_in_time};
 use super::copy::{self, KeyCache, Stored};
-use super::keys::{self, Keys};
 use super::limit::SizeLimit;
 use super::watching::WatchTask;
-use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
-};
-use crate::clock;
-use crate::cluster::{Cluster, Leader, Member, wire};
-use crate::config::{self, DcsSection};
-use crate::types::{MemberName, Moment, Revision};
 
 /// Opens the store without sending anything, so an unreachable store is noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
 /// Fails if the settings can never work: no host, an invalid address, or an unreadable certificate.
-pub fn connect(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Arc<Etcd3>> {
+pub fn connect(identity: &Identity, settings: &howdah_config::Etcd) -> anyhow::Result<Arc<Etcd3>> {
     let pool = Arc::new(Pool::new(identity, settings)?);
     let keys = Keys::of(identity);
     let copy = Arc::new(KeyCache::new(identity.name.clone()));

@@ -7,6 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::clock;
+use howdah_support::dial::dial;
+use howdah_tls::client::Tls;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
@@ -19,11 +24,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::tunnel::Proxy;
-use crate::clock;
-use crate::mutex::lock;
-use crate::support::dial::dial;
-use crate::tls::client::Tls;
-use crate::types::Moment;
 
 /// The maximum size of an answer. A whole cluster's documents take a few kilobytes, so anything larger does not come from a store.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -43,7 +43,7 @@ impl NoAnswer {
     /// Whether the server rejected this client's certificate, in which case it has not processed the request.
     pub(super) fn is_certificate_rejected(&self) -> bool {
         let (NoAnswer::NotSent(text) | NoAnswer::Unanswered(text)) = self;
-        crate::tls::alert::is_certificate_rejected(text)
+        howdah_tls::alert::is_certificate_rejected(text)
     }
 
     fn says(&self, words: &str) -> bool {
@@ -414,11 +414,11 @@ fn chain(error: &hyper::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use howdah_tls::client::Tls;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::tls::client::Tls;
 
     /// Sends a request through a mock proxy that answers `CONNECT` with `conclusion` and then acts as the server. Returns the requests that the proxy
     /// received, and the client's result.

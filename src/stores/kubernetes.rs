@@ -18,22 +18,24 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_core::cluster::{Cluster, Leader, Member, wire};
+use howdah_core::mutex::lock;
+use howdah_core::types::{MemberName, Moment, Revision};
+use howdah_member::dcs::{
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, Refusal, Write,
+};
+use howdah_support::clock;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use self::access::Access;
 use self::api::{Api, Failure};
 use self::cache::{Cache, Kind};
-use self::object::{Annotations, Names, Object, Part, Record, RoleLabels};
+use self::object::{Annotations, LeaderAnnotations, Names, Object, Part, RoleLabels};
 use self::watcher::Source;
 use super::calls::{may_be_ours, nameless, read_in_time};
+use super::copy;
 use super::watching::WatchTask;
-use super::{Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, Refusal, Write, copy};
-use crate::clock;
-use crate::cluster::{Cluster, Leader, Member, wire};
-use crate::config;
-use crate::mutex::lock;
-use crate::types::{MemberName, Moment, Revision};
 
 /// Opens the store without sending anything, so unreachable API servers are noticed only at the first call. Needs a running tokio runtime.
 ///
@@ -41,7 +43,7 @@ use crate::types::{MemberName, Moment, Revision};
 /// Fails if the API server's URL is invalid.
 pub fn connect(
     identity: &Identity,
-    settings: &config::Kubernetes,
+    settings: &howdah_config::Kubernetes,
     scope: &str,
     access: Access,
 ) -> anyhow::Result<Arc<Kubernetes>> {
@@ -489,10 +491,9 @@ impl Dcs for Kubernetes {
         let deadline = self.api.timings.deadline();
         self.keep_endpoints(deadline).await;
         let leads = self.cache.has_leader()
-            && self
-                .cache
-                .part(Part::Leader)
-                .is_some_and(|object| Record::of(&object).leader.as_deref() == Some(me.as_str()));
+            && self.cache.part(Part::Leader).is_some_and(|object| {
+                LeaderAnnotations::of(&object).leader.as_deref() == Some(me.as_str())
+            });
         let member = wire::parse_member(me.clone(), None, value);
         let labels = self.role_labels.labels(&member, leads);
         if leads {

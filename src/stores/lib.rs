@@ -10,12 +10,6 @@
     )
 )]
 
-use howdah_config as config;
-use howdah_config::tls;
-use howdah_core::{backoff, cluster, lease, member_state, percent, types};
-use howdah_member::{clock, mutex};
-use howdah_support as support;
-
 mod calls;
 #[cfg(feature = "consul")]
 pub mod consul;
@@ -30,7 +24,7 @@ mod http;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
 mod limit;
-pub mod notes;
+mod notes;
 mod open;
 #[cfg(feature = "raft")]
 pub mod raft;
@@ -41,16 +35,15 @@ mod watching;
 #[cfg(feature = "zookeeper")]
 pub mod zookeeper;
 
-pub use howdah_member::dcs::*;
-pub use open::{open, open_client};
-pub use store_disk::left_on_disk;
-pub use store_disk::{AloneRequest, StoreDisk};
-
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use howdah_config::DcsSection;
+use howdah_member::dcs::{Dcs, memory};
 
-use crate::config::DcsSection;
+pub use open::{open, open_client};
+pub use store_disk::left_on_disk;
+pub use store_disk::{AloneRequest, StoreDisk};
 
 /// What the configuration and the API need from a store, besides what the loop does.
 #[async_trait]
@@ -65,7 +58,7 @@ pub trait Backend: Dcs {
     }
 
     /// This member's copy of the embedded store, once it has one.
-    fn copy(&self) -> Option<crate::member_state::StoreCopy> {
+    fn copy(&self) -> Option<howdah_core::member_state::StoreCopy> {
         None
     }
 

@@ -1,6 +1,6 @@
 //! Explains the errors for documents that are too large. Servers report only a bare error code for them, or just close the connection.
 
-use super::{Refusal, Write};
+use howdah_member::dcs::{Refusal, Write};
 
 /// The largest document that a store accepts with the default settings of its servers.
 pub(super) struct SizeLimit {
@@ -43,8 +43,9 @@ impl SizeLimit {
 
 #[cfg(test)]
 mod tests {
+    use howdah_member::dcs::DcsError;
+
     use super::*;
-    use crate::DcsError;
 
     #[test]
     fn only_what_is_too_large_is_explained() {

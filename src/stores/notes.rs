@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use crate::member_state::Notes;
-use crate::types::WallTime;
+use howdah_core::member_state::Notes;
+use howdah_core::types::WallTime;
 
 const SERVED_AT: &str = "served-at";
 /// Each disputed claim has an empty file, whose name ends with the identity of the store.
@@ -72,7 +72,7 @@ impl NoteFiles {
         file.set_permissions(fs::Permissions::from_mode(0o644))?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        crate::support::durable::rename(&draft, &self.0.join(name))
+        howdah_support::durable::rename(&draft, &self.0.join(name))
     }
 
     /// Asks a waiting member to give up the store with this identity.

@@ -1,7 +1,9 @@
 //! Opens the store that a configuration names. `config/store_table.rs` says how to add one.
 
-use super::{Identity, Store};
-use crate::config::{Config, DcsSection};
+use howdah_config::{Config, DcsSection};
+use howdah_member::dcs::Identity;
+
+use crate::Store;
 
 /// Opens the configured store for a member. Does not wait until it answers.
 ///
@@ -23,7 +25,7 @@ pub async fn open(config: &Config, identity: Identity) -> anyhow::Result<Store> 
                     });
                     section.is_private = !voters.await?.is_ok_and(|it| it.len() > 1);
                 }
-                let settings = super::raft::Settings::from_section(&section, address, &base);
+                let settings = super::raft::NodeSettings::from_section(&section, address, &base);
                 super::raft::open(settings, &identity).await
             }
             None => {
@@ -55,7 +57,7 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
         #[cfg(feature = "kubernetes")]
         DcsSection::Kubernetes(section) => {
             use super::kubernetes::{access::Access, connect};
-            let environment = &crate::config::ProcessEnvironment;
+            let environment = &howdah_config::ProcessEnvironment;
             let access = Access::find(environment, section.cacert.as_deref(), &section.context)?;
             Ok(connect(identity, section, &config.scope, access)?)
         }
@@ -81,7 +83,7 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
         }
         #[cfg(not(feature = "all-stores"))]
         other => {
-            let built = crate::config::store_table::STORES
+            let built = howdah_config::store_table::STORES
                 .iter()
                 .filter(|row| is_built(row.kind));
             let built: Vec<&str> = built.map(|row| row.section).collect();
@@ -99,7 +101,7 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
 /// The address at which this host's clients call its node. A node without a password admits them only from loopback, which its published address
 /// does not lead to behind NAT.
 #[cfg(feature = "raft")]
-fn own_node(section: &crate::config::Raft) -> Option<String> {
+fn own_node(section: &howdah_config::Raft) -> Option<String> {
     let published = section.self_addr.clone()?;
     let is_here = section.password.is_none() && section.data_dir.exists();
     Some(match section.bind_addr.parse::<std::net::SocketAddr>() {
@@ -113,8 +115,8 @@ fn own_node(section: &crate::config::Raft) -> Option<String> {
 
 /// Whether this binary was compiled with the store. Its section is read either way.
 #[cfg(not(feature = "all-stores"))]
-fn is_built(kind: crate::config::store_table::StoreKind) -> bool {
-    use crate::config::store_table::StoreKind;
+fn is_built(kind: howdah_config::store_table::StoreKind) -> bool {
+    use howdah_config::store_table::StoreKind;
 
     match kind {
         StoreKind::Consul => cfg!(feature = "consul"),

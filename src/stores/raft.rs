@@ -18,7 +18,7 @@ mod messages;
 mod node;
 pub(super) mod partners;
 mod peer;
-pub mod private;
+pub(crate) mod private;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -33,25 +33,27 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_core::cluster::wire::{self, Entry};
+use howdah_core::cluster::{Cluster, Leader, Member};
+use howdah_core::secret::Secret;
+use howdah_core::types::{Moment, Revision};
+use howdah_member::dcs::keys::{self, Keys};
+use howdah_member::dcs::{
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
+};
 use tokio::sync::watch;
 
 use self::client::Client;
-pub(super) use self::disk::stored;
 use self::messages::{Reply, Request};
 use self::node::Running;
-use self::state::{Action, Change, Command, Guard, Outcome, Record};
+use self::state::{Action, Change, Command, Guard, Outcome, StoredKey};
 use self::transport::{Credentials, Introduction};
-pub use self::witness::witness;
 use super::calls::{SharedTimings, nameless};
-use super::keys::{self, Keys};
 use super::voters::{StoreNode, VoterChange};
-use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Store, Write,
-};
-use crate::cluster::wire::{self, Entry};
-use crate::cluster::{Cluster, Leader, Member};
-use crate::config::{self, Secret};
-use crate::types::{Moment, Revision};
+use crate::Store;
+
+pub(super) use self::disk::stored;
+pub use self::witness::witness;
 
 /// Patroni's defaults for `min_timeout`, `max_timeout` and `append_entries_period`.
 const DEFAULT_TIMES: (Duration, Duration, Duration) = (
@@ -74,7 +76,7 @@ pub type AddressMap = Arc<dyn Fn(&str) -> String + Send + Sync>;
 
 /// The settings of a Raft node, named as in the `raft` section (spec/dcs.md §5.8). That section's parser rejects inconsistent times.
 #[derive(Clone)]
-pub struct Settings {
+pub struct NodeSettings {
     /// The base path of the PostgreSQL cluster (`/namespace/scope`). Nodes of another cluster are refused. Empty for a witness, which serves any
     /// cluster.
     pub cluster: String,
@@ -111,7 +113,7 @@ pub struct Settings {
     pub detour: Option<AddressMap>,
 }
 
-impl Settings {
+impl NodeSettings {
     /// Returns the settings of one node, with Patroni's default times.
     #[must_use]
     pub fn new(
@@ -119,7 +121,7 @@ impl Settings {
         self_addr: impl Into<String>,
         data_dir: PathBuf,
     ) -> Self {
-        Settings {
+        NodeSettings {
             cluster: cluster.into(),
             self_addr: self_addr.into(),
             bind_addr: None,
@@ -141,15 +143,15 @@ impl Settings {
 
     /// Builds the settings from the `raft` section. `self_addr` is that section's address. `cluster` is the base path, or empty for a witness.
     #[must_use]
-    pub fn from_section(section: &config::Raft, self_addr: &str, cluster: &str) -> Self {
+    pub fn from_section(section: &howdah_config::Raft, self_addr: &str, cluster: &str) -> Self {
         let (bind_addr, password) = match section.is_private {
             true => (
                 private::BIND_ADDRESS,
-                Some(Secret::new(config::secrets::password())),
+                Some(Secret::new(howdah_config::secrets::password())),
             ),
             false => (section.bind_addr.as_str(), section.password.clone()),
         };
-        Settings {
+        NodeSettings {
             bind_addr: Some(bind_addr.to_owned()),
             partner_addrs: section.partner_addrs.clone(),
             permanent_addrs: section.permanent_addrs.clone(),
@@ -164,7 +166,7 @@ impl Settings {
             max_timeout: section.max_timeout,
             connection_timeout: section.connection_timeout,
             append_entries_period: section.append_entries_period,
-            ..Settings::new(cluster, self_addr, section.data_dir.clone())
+            ..NodeSettings::new(cluster, self_addr, section.data_dir.clone())
         }
     }
 
@@ -216,8 +218,8 @@ impl RaftNode {
     ///
     /// # Errors
     /// Fails if the directory is unusable or in use, or if the address cannot be bound.
-    pub async fn start(settings: Settings) -> anyhow::Result<RaftNode> {
-        let running = node::start(settings, crate::clock::now).await?;
+    pub async fn start(settings: NodeSettings) -> anyhow::Result<RaftNode> {
+        let running = node::start(settings, howdah_support::clock::now).await?;
         Ok(RaftNode(Arc::new(running)))
     }
 
@@ -238,7 +240,7 @@ impl RaftNode {
 ///
 /// # Errors
 /// Fails when [`RaftNode::start`] does.
-pub async fn open(settings: Settings, identity: &Identity) -> anyhow::Result<Store> {
+pub async fn open(settings: NodeSettings, identity: &Identity) -> anyhow::Result<Store> {
     Ok(RaftNode::start(settings).await?.store(identity))
 }
 
@@ -250,7 +252,7 @@ pub fn client(addresses: Vec<String>, password: Option<Secret>, identity: &Ident
 
 /// Like [`client`], with a second password for nodes that refuse the first.
 #[must_use]
-pub fn client_with_passwords(
+pub(crate) fn client_with_passwords(
     addresses: Vec<String>,
     password: Option<Secret>,
     other_password: Option<Secret>,
@@ -274,7 +276,7 @@ pub async fn check_witness(address: (&str, u16), password: Option<&Secret>) -> i
         secret: password.cloned(),
         ..Credentials::default()
     };
-    let stream = crate::support::dial::dial_as_local(address.0, address.1, CHECK_TIMEOUT).await?;
+    let stream = howdah_support::dial::dial_as_local(address.0, address.1, CHECK_TIMEOUT).await?;
     let peer = credentials.connect(stream, None).await?.peer;
     if peer.cluster.is_empty() {
         Ok(())
@@ -314,7 +316,7 @@ impl Access {
                 let outcome = running.node.submit(command, deadline).await?;
                 if let Outcome::Done(index) = outcome {
                     // Wait until the write is applied locally, so that a member reads its own writes on a Raft follower too.
-                    let left = crate::clock::now().until(deadline);
+                    let left = howdah_support::clock::now().until(deadline);
                     let mut applied = running.node.shared().index.subscribe();
                     running.node.seen.fetch_max(index, Ordering::SeqCst);
                     let _ = tokio::time::timeout(left, applied.wait_for(|at| *at >= index)).await;
@@ -330,7 +332,7 @@ impl Access {
         prefix: &str,
         freshness: Freshness,
         deadline: Moment,
-    ) -> Result<Vec<(String, Record)>, String> {
+    ) -> Result<Vec<(String, StoredKey)>, String> {
         match self {
             Access::Member(running) => {
                 let node = &running.node;
@@ -357,7 +359,7 @@ impl Access {
 struct RaftStore {
     access: Access,
     keys: Keys,
-    name: Option<crate::types::MemberName>,
+    name: Option<howdah_core::types::MemberName>,
     /// A random token of this process. It marks the keys that the process owns.
     owner: String,
     timings: SharedTimings,
@@ -393,7 +395,7 @@ impl RaftStore {
         &self,
         keys: &Keys,
         freshness: Freshness,
-    ) -> Result<Vec<(String, Record)>, DcsError> {
+    ) -> Result<Vec<(String, StoredKey)>, DcsError> {
         self.access
             .records(keys.prefix(), freshness, self.timings.deadline())
             .await
@@ -465,7 +467,10 @@ impl RaftStore {
     }
 }
 
-fn entries<'a>(keys: &'a Keys, records: &'a [(String, Record)]) -> impl Iterator<Item = Entry<'a>> {
+fn entries<'a>(
+    keys: &'a Keys,
+    records: &'a [(String, StoredKey)],
+) -> impl Iterator<Item = Entry<'a>> {
     records.iter().filter_map(|(key, record)| {
         Some(Entry {
             key: keys.relative(key)?,
@@ -665,7 +670,7 @@ impl super::Backend for RaftStore {
         }
     }
 
-    fn copy(&self) -> Option<crate::member_state::StoreCopy> {
+    fn copy(&self) -> Option<howdah_core::member_state::StoreCopy> {
         match &self.access {
             Access::Member(running) => running.node.copy(),
             Access::Client(_) => None,
@@ -706,7 +711,7 @@ impl super::Backend for RaftStore {
                 _ => "unexpected answer".to_owned(),
             };
             // An attempt that the deadline cuts short would replace this reason with a timeout.
-            if crate::clock::now().until(deadline) < VOTERS_RETRY_DELAY * 5 {
+            if howdah_support::clock::now().until(deadline) < VOTERS_RETRY_DELAY * 5 {
                 return Err(why);
             }
             tokio::time::sleep(VOTERS_RETRY_DELAY).await;
@@ -728,7 +733,7 @@ impl ExternalClient {
     async fn act(&self, changes: Vec<Change>) -> Result<(), String> {
         let guards = Vec::new();
         let command = self.0.command(Action::Write { guards, changes });
-        let deadline = crate::clock::now() + Duration::from_secs(20);
+        let deadline = howdah_support::clock::now() + Duration::from_secs(20);
         self.0.submit(&command, deadline).await.map(|_| ())
     }
 
@@ -746,7 +751,7 @@ impl ExternalClient {
     /// # Errors
     /// Fails if no node answers within 20 s.
     pub async fn end_session(&self, owner: &str) -> Result<(), String> {
-        let deadline = crate::clock::now() + Duration::from_secs(20);
+        let deadline = howdah_support::clock::now() + Duration::from_secs(20);
         let records = self.0.records("/", deadline).await?;
         let owned = records
             .into_iter()

@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
+use howdah_config::{Config, DcsSection, Raft};
+use howdah_core::cluster::{Cluster, Intent};
+use howdah_core::member_state::StoreCopy;
 use howdah_member::roll_call::ANSWER_TIMEOUT;
 use serde_json::{Value, json};
 
 use super::notes::NoteFiles;
-use crate::cluster::{Cluster, Intent};
-use crate::config::{Config, DcsSection, Raft};
-use crate::member_state::StoreCopy;
 
 #[cfg(feature = "raft")]
 use super::raft::stored;
@@ -179,13 +179,13 @@ impl StoreDisk {
 
     /// The address of the node that has gone on alone in the place of this store, if one answers.
     pub async fn successor(&self, own: &StoreCopy) -> Option<String> {
-        let settings = super::raft::Settings::from_section(&self.section, &self.address, "");
+        let settings = super::raft::NodeSettings::from_section(&self.section, &self.address, "");
         super::raft::partners::successor(&settings, own).await
     }
 
     /// The other configured nodes that answer, and that may be part of a majority without this node.
     pub async fn voting_partners(&self) -> Vec<String> {
-        let settings = super::raft::Settings::from_section(&self.section, &self.address, "");
+        let settings = super::raft::NodeSettings::from_section(&self.section, &self.address, "");
         super::raft::partners::voting(&settings).await
     }
 }

@@ -3,12 +3,11 @@
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use howdah_core::percent;
+use howdah_core::secret::Secret;
 use hyper::Uri;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-
-use crate::config::Secret;
-use crate::percent;
 
 /// An HTTP proxy that connects clients through to a server (`CONNECT`).
 #[derive(Debug, Clone, PartialEq, Eq)]

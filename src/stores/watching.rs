@@ -3,9 +3,8 @@
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard};
 
+use howdah_core::mutex::lock;
 use tokio::task::JoinHandle;
-
-use crate::mutex::lock;
 
 type WatchFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 

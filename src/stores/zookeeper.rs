@@ -21,6 +21,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use async_trait::async_trait;
+use howdah_core::cluster::{Cluster, Leader, Member, wire};
+use howdah_core::types::{MemberName, Moment, Revision};
+use howdah_member::dcs::keys::{self, Keys};
+use howdah_member::dcs::{
+    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
+};
+use howdah_support::clock;
+use howdah_tls::client::{Identity as TlsIdentity, Tls, Trust};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -29,16 +37,7 @@ use self::proto::{ANY_VERSION, Acl, Code, Reply, Request, Session, Stat};
 use self::reader::{ReadRequest, Reader};
 use super::calls::{MIN_STEP_TIMEOUT, SharedTimings, may_be_ours, nameless};
 use super::copy::{self, KeyCache};
-use super::keys::{self, Keys};
 use super::limit::SizeLimit;
-use super::{
-    Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
-};
-use crate::clock;
-use crate::cluster::{Cluster, Leader, Member, wire};
-use crate::config;
-use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
-use crate::types::{MemberName, Moment, Revision};
 
 /// Opens the store without contacting the servers, so unreachable ones are noticed only at the first call. Needs a running tokio runtime.
 ///
@@ -46,7 +45,7 @@ use crate::types::{MemberName, Moment, Revision};
 /// Fails if the settings can never work: no host, an unreadable certificate, or an unknown permission.
 pub fn connect(
     identity: &Identity,
-    settings: &config::Zookeeper,
+    settings: &howdah_config::Zookeeper,
 ) -> anyhow::Result<Arc<Zookeeper>> {
     connect_with(identity, settings, |_| None)
 }
@@ -54,7 +53,7 @@ pub fn connect(
 /// Like [`connect`], but `discover` may start a task that keeps the list of servers up to date.
 fn connect_with(
     identity: &Identity,
-    settings: &config::Zookeeper,
+    settings: &howdah_config::Zookeeper,
     discover: impl FnOnce(&Arc<Servers>) -> Option<JoinHandle<()>>,
 ) -> anyhow::Result<Arc<Zookeeper>> {
     let (hosts, chroot) = addresses(&settings.hosts)?;
@@ -121,7 +120,7 @@ fn addresses(hosts: &[String]) -> anyhow::Result<(Vec<String>, String)> {
             .find('/')
             .map_or((host.as_str(), ""), |at| host.split_at(at));
         path.trim_end_matches('/').clone_into(&mut chroot);
-        let address: config::HostPort = host
+        let address: howdah_config::HostPort = host
             .trim()
             .parse()
             .map_err(|_| anyhow::anyhow!("{host:?} is not a ZooKeeper server (host:port)"))?;

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+
 use crate::clock;
-use crate::types::Moment;
 
 /// The file that names this process's groups.
 pub const LIST: &str = "/proc/self/cgroup";
@@ -46,7 +47,7 @@ pub fn is_throttled() -> bool {
             .find(|it| throttles(it).is_some())
     });
     static LAST: Mutex<(u64, Option<Moment>)> = Mutex::new((0, None));
-    let (count, at) = &mut *crate::mutex::lock(&LAST);
+    let (count, at) = &mut *howdah_core::mutex::lock(&LAST);
     if FILE
         .as_deref()
         .and_then(throttles)

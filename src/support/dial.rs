@@ -10,11 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use crate::clock;
-use crate::mutex::lock;
 
 /// The DNS cache of this process.
 static DNS_CACHE: DnsCache = DnsCache(Mutex::new(BTreeMap::new()));

@@ -1,10 +1,8 @@
 //! Small tools that know nothing about clusters: files, sockets, text and the log. They use no other module.
 
-use howdah_core::types;
-use howdah_member::{clock, mutex};
-
 pub mod build;
 pub mod causes;
+pub mod clock;
 pub mod control_groups;
 pub mod dial;
 pub mod durable;

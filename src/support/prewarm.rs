@@ -10,10 +10,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use howdah_core::types::PgVersion;
 use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
-
-use crate::types::PgVersion;
 
 /// The most extents in one batch.
 pub const MAX_BATCH_EXTENTS: u32 = 500;

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+
 use crate::clock;
-use crate::types::Moment;
 
 /// How often the table is to be read.
 pub const LOOK_INTERVAL: Duration = clock::BEAT.saturating_mul(4);

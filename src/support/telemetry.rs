@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use chrono::Local;
+use howdah_core::mutex::lock;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -24,19 +25,19 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
-use crate::mutex::lock;
-use form::{LineFormat, Record};
-pub use queue::Backlog;
+use form::{LineFormat, LogEvent};
 use queue::{Queue, Sink};
 use repeats::{Action, Repeats};
 use rotated::RotatingFile;
+
+pub use queue::Backlog;
 pub use section::{Log, LogFormat, LogLevel};
 
 /// How long an exiting process waits for its last lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct Settings {
+pub struct LogSettings {
     /// A template, or the fields of JSON lines.
     pub format: LogFormat,
     /// A strftime format, or `None` for `YYYY-MM-DD HH:MM:SS,mmm`.
@@ -66,12 +67,12 @@ pub struct LogFile {
     pub mode: Option<u32>,
 }
 
-impl Settings {
+impl LogSettings {
     /// Builds the settings from the configuration's `log` section.
     #[must_use]
-    pub fn from_config(log: &Log) -> Settings {
+    pub fn from_config(log: &Log) -> LogSettings {
         let word = |level| form::level_name(level).to_owned();
-        Settings {
+        LogSettings {
             format: log.format.clone(),
             dateformat: log.dateformat.clone(),
             level: word(log.level),
@@ -162,7 +163,7 @@ struct OutputSettings {
 
 /// The process's logger, once installed.
 struct Logger {
-    settings: RwLock<Settings>,
+    settings: RwLock<LogSettings>,
     look: Arc<RwLock<OutputSettings>>,
     filter: reload::Handle<Targets, Registry>,
     queue: Arc<Queue>,
@@ -196,7 +197,7 @@ impl Drop for Installed {
 ///
 /// # Errors
 /// Fails if the log directory cannot be used, or if a logger is already installed.
-pub fn install(settings: &Settings) -> anyhow::Result<Installed> {
+pub fn install(settings: &LogSettings) -> anyhow::Result<Installed> {
     let queue = Arc::new(Queue::start(settings.sink()?, settings.max_queue_size)?);
     let (look, warnings) = settings.look()?;
     let look = Arc::new(RwLock::new(look));
@@ -230,7 +231,7 @@ pub fn install(settings: &Settings) -> anyhow::Result<Installed> {
 ///
 /// # Errors
 /// Fails if the log directory cannot be used. The old settings then stay in force.
-pub fn apply(settings: &Settings) -> anyhow::Result<()> {
+pub fn apply(settings: &LogSettings) -> anyhow::Result<()> {
     let Some(logger) = LOGGER.get() else {
         return Ok(());
     };
@@ -346,9 +347,9 @@ impl Visit for Message {
 }
 
 impl LineLayer {
-    fn record(&self, level: LogLevel, message: String) -> Record {
+    fn record(&self, level: LogLevel, message: String) -> LogEvent {
         let now_ms = crate::clock::wall().0;
-        Record {
+        LogEvent {
             at: chrono::DateTime::from_timestamp_millis(now_ms)
                 .unwrap_or_default()
                 .with_timezone(&Local),
@@ -369,7 +370,7 @@ impl LineLayer {
         repeats.decide(&place, level, text, now)
     }
 
-    fn push(&self, record: &Record) -> Option<u64> {
+    fn push(&self, record: &LogEvent) -> Option<u64> {
         let look = self.look.read().unwrap_or_else(PoisonError::into_inner);
         self.queue.push(look.form.render(record))
     }
@@ -404,7 +405,7 @@ impl<S: Subscriber> Layer<S> for LineLayer {
                 Action::Hold => return,
             }
         }
-        let record = Record {
+        let record = LogEvent {
             name: loggers::name(metadata.target()),
             file: metadata.file().unwrap_or_default().to_owned(),
             line: metadata.line().unwrap_or_default(),
@@ -425,7 +426,7 @@ mod tests {
     #[test]
     fn a_changed_configuration_changes_the_log_of_the_running_process() {
         let dir = tempfile::tempdir().unwrap();
-        let mut settings = Settings {
+        let mut settings = LogSettings {
             format: LogFormat::Plain("%(levelname)s|%(message)s".to_owned()),
             dateformat: None,
             level: "WARNING".to_owned(),

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use howdah_postgres::declared::Outcome;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -197,5 +198,5 @@ pub struct Applied {
     /// Identifies the differences, for the request that removes them.
     pub digest: String,
     #[serde(flatten)]
-    pub outcome: crate::postgres::declared::Outcome,
+    pub outcome: Outcome,
 }

@@ -12,30 +12,30 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use howdah_core::cluster::{Cluster, Failure, PendingChange, Tags, WalLink};
+use howdah_core::ha::decision::Data;
+use howdah_core::ha::explain::Explanation;
+use howdah_core::ha::observation::Received;
+use howdah_core::member_state::MemberState;
+use howdah_core::mutex::lock;
+use howdah_core::types::{
+    MemberName, Moment, PgState, ReplicationState, Role, SystemId, Timeline, WallTime,
+};
+use howdah_init::Lifelines;
+use howdah_member::move_report::Moves;
+use howdah_support::telemetry::Backlog;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::backup::report::Backups;
-use crate::cluster::{Cluster, Failure, PendingChange, Tags, WalLink};
-use crate::ha::decision::Data;
-use crate::ha::explain::Explanation;
-use crate::ha::observation::Received;
-use crate::init::Lifelines;
-use crate::member_state::MemberState;
-use crate::mutex::lock;
-pub use crate::postgres::status::{PostgresStatus, Walsender, Xlog};
+use crate::backups::report::Backups;
 use crate::readings;
 use crate::restart::{RestartConditions, ScheduledRestart};
-use crate::support::telemetry::Backlog;
-pub use crate::timestamps::PgTimestamp;
-use crate::types::{
-    MemberName, Moment, PgState, ReplicationState, Role, SystemId, Timeline, WallTime,
-};
 use crate::upgrade::Upgrades;
-use howdah_moving::report::Moves;
 
+pub use howdah_core::timestamps::PgTimestamp;
 pub use howdah_member::node::*;
 pub use howdah_member::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
+pub use howdah_postgres::inspection::status::{PostgresStatus, Walsender, Xlog};
 
 /// The agent's end of the channel for the published view.
 pub type ViewSender = watch::Sender<Arc<NodeView>>;
@@ -143,7 +143,7 @@ pub struct NodeView {
     /// Until when failsafe mode counts as active here. A member sets this when it accepts a ping, and the leader when all members have agreed.
     pub failsafe_until: Option<Moment>,
     /// This member's promise to a leader in failsafe mode.
-    pub failsafe_promise: Option<crate::ha::observation::Promise>,
+    pub failsafe_promise: Option<howdah_core::ha::observation::Promise>,
 
     /// Where this member runs.
     pub site: Option<String>,
@@ -164,7 +164,7 @@ pub struct NodeView {
     pub cannot_serve: Option<String>,
     /// The names of the parameters that this member's PostgreSQL defines. It is empty until they are known.
     pub defined_parameters: Arc<BTreeSet<String>>,
-    /// See [`crate::ha::observation::Local::lacking_slots`].
+    /// See [`howdah_core::ha::observation::Local::lacking_slots`].
     pub lacking_slots: Option<usize>,
     /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
     pub fails_clients: bool,
@@ -257,7 +257,7 @@ pub struct ViewSettings {
 impl Default for ViewSettings {
     fn default() -> Self {
         ViewSettings {
-            ttl: crate::lease::DEFAULT_TTL,
+            ttl: howdah_core::lease::DEFAULT_TTL,
             loop_wait: Duration::from_secs(10),
             pause: false,
             standby_cluster: false,
@@ -523,11 +523,11 @@ pub enum Command {
     Apply {
         /// The digest of the differences that the caller has agreed to remove.
         confirmed: Option<String>,
-        reply: oneshot::Sender<Result<crate::postgres::declared::Outcome, String>>,
+        reply: oneshot::Sender<Result<howdah_postgres::declared::Outcome, String>>,
     },
     /// Tell another member this one's declared roles.
     DeclaredRoles {
-        reply: oneshot::Sender<Result<crate::postgres::declared::List, String>>,
+        reply: oneshot::Sender<Result<howdah_postgres::declared::List, String>>,
     },
     /// Check which values of this dynamic configuration the local PostgreSQL would reject.
     CheckSettings {
@@ -606,8 +606,9 @@ pub struct CitusEvent {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::types::PgVersion;
+
     use super::*;
-    use crate::types::PgVersion;
 
     #[test]
     fn leadership_and_snapshots_expire_by_the_clock() {

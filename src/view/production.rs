@@ -8,12 +8,12 @@ pub mod hazards;
 
 use std::collections::BTreeMap;
 
+use howdah_config::{Config, DcsSection};
+use howdah_support::build;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Config, DcsSection};
-pub use crate::postgres::exposure as access;
-pub use crate::postgres::production::Server;
-use crate::support::build;
+pub use howdah_postgres::inspection::exposure as access;
+pub use howdah_postgres::inspection::production::Server;
 
 /// One thing that stands between the cluster and production.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl Facts {
         shared_memory: Option<u64>,
         server: Result<Server, String>,
     ) -> Facts {
-        let zookeeper = |it: &crate::config::Zookeeper| {
+        let zookeeper = |it: &howdah_config::Zookeeper| {
             (it.set_acls.is_empty() && it.tls.cert.is_none(), !it.use_ssl)
         };
         let is_plain = |url: &String| url.starts_with("http://");

@@ -4,11 +4,11 @@
 
 use std::sync::{Arc, Mutex};
 
+use howdah_core::mutex::lock;
+use howdah_core::types::WallTime;
 use tokio::sync::Notify;
 
-use crate::mutex::lock;
-pub use crate::postgres::usage::{ArchiveBacklog, Room, Slot, Usage, Volume};
-use crate::types::WallTime;
+pub use howdah_postgres::inspection::usage::{ArchiveBacklog, Room, Slot, Usage, Volume};
 
 /// One round of readings. What could not be read is left out, because an old value would look like a healthy one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use howdah_config::value;
+use howdah_core::timestamps::{self, Parsed, PgTimestamp};
+use howdah_core::types::{PgVersion, Role, WallTime};
 use serde_json::{Map, Value};
-
-use crate::config::value;
-use crate::timestamps::{self, Parsed, PgTimestamp};
-use crate::types::{PgVersion, Role, WallTime};
 
 /// Which servers a restart is for (spec/rest-api.md §12.3); all given conditions must hold.
 #[derive(Debug, Clone, PartialEq, Default)]

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::{Config, DcsSection};
 use tokio::sync::Semaphore;
-
-use crate::config::{Config, DcsSection};
 
 /// With less, PostgreSQL cannot make a WAL segment of the usual size.
 const MIN_FREE_BYTES: u64 = 16 << 20;

@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 
+use howdah_config::{masking, value};
+use howdah_core::cluster::{Cluster, Member, PendingChange, Schedule, lag, wire};
+use howdah_core::ha::explain::{Explanation, of_other};
+use howdah_core::ha::observation::Peer;
+use howdah_core::timestamps;
+use howdah_core::types::{Lsn, MemberName, Role, Timeline};
+use howdah_support::url;
 use serde_json::{Map, Value, json};
 
-use crate::cluster::{Cluster, Member, PendingChange, Schedule, lag, wire};
-use crate::config::{masking, value};
 use crate::documents::MemberExplanation;
-use crate::ha::explain::{Explanation, of_other};
-use crate::ha::observation::Peer;
 use crate::node::SynchronousMode;
-use crate::support::url;
-use crate::timestamps;
-use crate::types::{Lsn, MemberName, Role, Timeline};
 
 /// A member's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::types::{PgVersion, SystemId, WallTime};
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub use crate::postgres::finding::Finding;
-use crate::types::{PgVersion, WallTime};
+pub use howdah_postgres::inspection::finding::Finding;
 
 /// One member's view of major upgrades.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -15,7 +15,7 @@ pub struct Report {
     /// The major versions whose binaries this member has, each as its first release.
     pub majors: Vec<PgVersion>,
     /// The system identifier that this member's data had before its upgrade.
-    pub succeeds: Option<crate::types::SystemId>,
+    pub succeeds: Option<SystemId>,
     /// The last upgrade that this member was asked to make.
     pub last: Option<Upgrade>,
     /// That upgrade has begun, and needs all WAL to be archived.

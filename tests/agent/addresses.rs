@@ -1,7 +1,7 @@
 //! Reused addresses: another cluster's primary answers at the address of a lost member. Both clusters have the same passwords.
 
-use howdah::clock;
-use howdah::postgres::directory::former_primary;
+use howdah_postgres::directory::former_primary;
+use howdah_support::clock;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease};
 use crate::etcd::Wire;

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt};
 use std::process::Command;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, short_lease, wait_until};

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, wait_until};

@@ -196,10 +196,10 @@ fn a_recovery_shows_its_progress() {
             .any(|it| it.to_string_lossy().contains("pg_wal/0"))
     };
     // The recovery is short, so this looks without a pause.
-    let began = howdah::clock::now();
+    let began = howdah_support::clock::now();
     let startup = loop {
         assert!(
-            howdah::clock::now().since(began) < TIMEOUT,
+            howdah_support::clock::now().since(began) < TIMEOUT,
             "{}",
             node.log()
         );

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, short_lease, wait_until};
 use crate::owners::{assert_uncalled, plant};

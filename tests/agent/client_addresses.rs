@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};

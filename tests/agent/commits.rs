@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 use testkit::judge::{assert_one_writer, await_kept, longest_gap};
 use testkit::recorder::Recorder;

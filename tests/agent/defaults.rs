@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 
 use crate::best_copy::{ALL, app, await_leader, await_rows, prepare, start};
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use testkit::judge::{assert_one_writer, await_kept, longest_gap};
 use testkit::recorder::Recorder;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 use testkit::judge::{assert_kept, assert_one_writer};
 use testkit::recorder::Recorder;

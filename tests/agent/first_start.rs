@@ -2,8 +2,8 @@
 
 use std::net::TcpStream;
 
-use howdah::config::cluster_secret::ClusterSecret;
-use howdah::postgres::directory;
+use howdah_config::cluster_secret::ClusterSecret;
+use howdah_postgres::directory;
 
 use crate::best_copy::{ALL, app, await_rows, prepare};
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};

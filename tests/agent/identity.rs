@@ -239,9 +239,12 @@ fn a_member_that_is_killed_early_in_a_clone_clones_again() {
     let node = &mut cluster.nodes[other];
     start_slow_clone(node);
     // Any delay would let the agent put its mark into the directory.
-    let deadline = howdah::clock::now() + TIMEOUT;
+    let deadline = howdah_support::clock::now() + TIMEOUT;
     while !node.data().join("pg_wal").exists() {
-        assert!(howdah::clock::now() < deadline, "the clone does not begin");
+        assert!(
+            howdah_support::clock::now() < deadline,
+            "the clone does not begin"
+        );
         std::thread::yield_now();
     }
     node.kill();

@@ -3,7 +3,7 @@
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 use testkit::judge::{assert_kept, assert_one_writer, longest_gap};
 use testkit::recorder::Recorder;

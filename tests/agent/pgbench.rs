@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 use crate::pooler::{await_pooler, prepare};

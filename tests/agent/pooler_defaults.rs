@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use howdah::clock;
+use howdah_support::clock;
 use tokio::time::timeout;
 use tokio_postgres::{Client, NoTls};
 

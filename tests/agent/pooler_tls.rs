@@ -84,7 +84,10 @@ async fn write(
                 kept = Some(client);
                 written.fetch_add(1, Ordering::SeqCst);
             }
-            Err(error) => errors.push(format!("{} {ports:?}: {error:#}", howdah::clock::wall().0)),
+            Err(error) => errors.push(format!(
+                "{} {ports:?}: {error:#}",
+                howdah_support::clock::wall().0
+            )),
         }
     }
     errors

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 use testkit::judge::{assert_one_writer, await_kept};
 use testkit::recorder::Recorder;

@@ -83,9 +83,9 @@ fn port_and_password_of_the_api_change_under_a_leader_and_the_members_find_each_
         wire.cut();
     }
     cluster.nodes[leader].await_log("failsafe mode: all members agree");
-    let without_store = howdah::clock::now();
-    while howdah::clock::now().since(without_store) < TTL * 2 {
-        recorder.written_after(howdah::clock::now(), TTL);
+    let without_store = howdah_support::clock::now();
+    while howdah_support::clock::now().since(without_store) < TTL * 2 {
+        recorder.written_after(howdah_support::clock::now(), TTL);
     }
     assert!(cluster.nodes[leader].is_primary());
 }

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};

@@ -77,7 +77,10 @@ fn a_paused_leader_that_does_not_reach_the_store_is_replaced_once_it_has_stopped
     cluster.configure_at(1 - old, r#"{"pause": null}"#);
     let new = &cluster.nodes[cluster.await_other(old, TIMEOUT)];
     wait_until("the new leader acknowledges a row", TIMEOUT, || {
-        recorder.written_after(howdah::clock::now(), TIMEOUT).node == new.name
+        recorder
+            .written_after(howdah_support::clock::now(), TIMEOUT)
+            .node
+            == new.name
     });
     assert_one_writer(&recorder.finish());
 }

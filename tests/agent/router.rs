@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, give, short_lease, wait_until};

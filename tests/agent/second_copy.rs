@@ -1,6 +1,6 @@
 //! A production cluster of three acknowledges no commit that only its primary has, unless its operator has asked for that.
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::best_copy::{ALL, app, await_leader, await_rows, insert, prepare, start};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 
 use crate::backups::{at, repository};
 use crate::cluster::{Cluster, TIMEOUT, give, short_lease, wait_until};

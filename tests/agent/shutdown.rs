@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::postgres::process::Process;
+use howdah_postgres::process::Process;
+use howdah_support::clock;
 use rustix::process::Signal;
 use testkit::judge::assert_kept;
 use testkit::recorder::Recorder;

@@ -531,7 +531,7 @@ fn a_standby_that_keeps_advancing_slots_creates_and_drops_others() {
     standby.query("SELECT pg_wal_replay_pause()");
     let recorder = testkit::recorder::Recorder::on(&cluster);
     recorder.written_after(
-        howdah::clock::now() + std::time::Duration::from_secs(4),
+        howdah_support::clock::now() + std::time::Duration::from_secs(4),
         TIMEOUT,
     );
     for (slot, count) in [(r#"{"type": "physical"}"#, "1"), ("null", "0")] {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::Signal;
 use testkit::judge::{assert_one_writer, await_kept};
 use testkit::recorder::Recorder;

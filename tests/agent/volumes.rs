@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use howdah::postgres::directory::{self, SetAside};
+use howdah_postgres::directory::{self, SetAside};
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};

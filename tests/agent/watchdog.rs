@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, TIMEOUT, give, short_lease, wait_until};

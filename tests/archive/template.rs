@@ -13,7 +13,8 @@ use crate::site::{keep_backups, small};
 
 /// Dropping the template databases makes every backup and every copy smaller.
 const DROP_TEMPLATES: &str = "UPDATE pg_database SET datistemplate = false\nDROP DATABASE template0\nDROP DATABASE template1\n";
-const CREATE_TABLE: &str = "CREATE TABLE kept (v int PRIMARY KEY)\n";
+/// Recent minor releases give each column an option that an early minor release of a later major version rejects in an upgrade.
+const CREATE_TABLE: &str = "CREATE TABLE kept (v int PRIMARY KEY)\nUPDATE pg_attribute SET attoptions = NULL WHERE attrelid = 'kept'::regclass\n";
 
 /// How many repositories a cluster has at most.
 const REPOSITORIES: usize = 2;

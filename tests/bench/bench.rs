@@ -43,9 +43,8 @@ mod takeover;
 mod test_cluster;
 mod upgrade;
 
+use howdah_support::clock;
 use testkit::containers::{client, cluster, docker};
-
-use howdah::clock;
 
 use docker::setting;
 use report::Report;

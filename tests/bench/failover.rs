@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::json;
 use testkit::judge::longest_gap;
 use testkit::recorder::Recorder;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use testkit::containers::production::application::Application;
 use testkit::containers::production::machines::Machines;
 

@@ -4,8 +4,8 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use testkit::containers::production::{MEMBERS, PASSWORD, member_options, prepare_client};
 use testkit::recorder::Recorder;
 

@@ -1,7 +1,7 @@
 //! Measures one outage, and splits it into phases by the members' logs.
 
-use howdah::clock;
-use howdah::types::{Moment, WallTime};
+use howdah_core::types::{Moment, WallTime};
+use howdah_support::clock;
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, TIMEOUT};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::{Value, json};
 use testkit::containers::production::application::Application;
 use testkit::containers::production::machines::Machines;

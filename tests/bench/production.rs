@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use testkit::containers::production::await_whole;
 use testkit::recorder::{PRINTED, Recorder};
 

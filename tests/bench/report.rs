@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::fs;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::{Value, json};
 
 use crate::docker::image;

@@ -1,6 +1,6 @@
 //! Measures how long a new member takes to accept writes, and a new cluster to become healthy.
 
-use howdah::clock;
+use howdah_support::clock;
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::{Lab, image, wait_until};

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use testkit::judge::{Ack, longest_gap, missing};
 use testkit::recorder::Recorder;
 

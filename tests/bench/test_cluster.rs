@@ -1,6 +1,6 @@
 //! How long `howdah cluster` takes to start, and how much memory it needs besides PostgreSQL's.
 
-use howdah::clock;
+use howdah_support::clock;
 
 use crate::cluster::{Node, TIMEOUT};
 use crate::docker::{Lab, image, wait_until};

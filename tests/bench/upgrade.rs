@@ -1,6 +1,6 @@
 //! Measures the time without writes during a major upgrade.
 
-use howdah::clock;
+use howdah_support::clock;
 use testkit::judge::longest_gap;
 use testkit::recorder::Recorder;
 

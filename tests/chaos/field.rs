@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::{Value, json};
 use testkit::judge::Rows;
 use testkit::recorder::Addresses;

@@ -33,7 +33,7 @@ mod summary;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use testkit::containers::{client, cluster, docker};
 
 use field::Field;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use testkit::containers::production::machines::Machines;
 use testkit::containers::production::{MEMBERS, await_whole, direct_strings, prepare_client};
 use testkit::judge;

@@ -6,8 +6,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use testkit::judge::{Ack, Rows, WritePeriod, outage, overlap, write_periods};
 use testkit::recorder::Recorder;
 

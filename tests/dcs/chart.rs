@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
-use howdah::config::{Config, DcsSection, FakeEnvironment};
+use howdah_config::{Config, DcsSection, FakeEnvironment};
 use serde_json::{Value, json};
 
 use crate::harness::{Case, own};
@@ -610,7 +610,7 @@ async fn values_reach_the_member_as_they_were_written() -> Outcome {
             .collect(),
         files: [(
             "/etc/cluster-secret/secret".into(),
-            howdah::config::cluster_secret::ClusterSecret::generate(),
+            howdah_config::cluster_secret::ClusterSecret::generate(),
         )]
         .into(),
         host: None,

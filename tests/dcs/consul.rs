@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::config::{self, Consul as Settings, DcsSection, TlsFiles};
-use howdah::stores::consul::{Consul as Handle, connect};
-use howdah::stores::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
-use howdah::types::MemberName;
+use howdah_config::{Consul as Settings, DcsSection, TlsFiles};
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Write};
+use howdah_stores::Store;
+use howdah_stores::consul::{Consul as Handle, connect};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -503,7 +504,7 @@ async fn history_begins_anew() -> Outcome {
     consul.ready().await?;
     let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
     ensure!(
-        cluster == howdah::cluster::Cluster::default(),
+        cluster == howdah_core::cluster::Cluster::default(),
         "{cluster:?}"
     );
     refused(store.renew(&lease).await)?;
@@ -652,11 +653,11 @@ async fn a_reload_changes_token_and_services() -> Outcome {
         "{refused:?}"
     );
     let reload = async |register_service: bool| -> anyhow::Result<Value> {
-        store.reconfigure(&DcsSection::Consul(config::Consul {
+        store.reconfigure(&DcsSection::Consul(howdah_config::Consul {
             url: consul.url(),
-            token: Some(config::Secret::new(MASTER)),
+            token: Some(howdah_core::secret::Secret::new(MASTER)),
             verify: true,
-            tls: config::TlsFiles::default(),
+            tls: howdah_config::TlsFiles::default(),
             dc: None,
             consistency: "stale".to_owned(),
             checks: Vec::new(),

@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::config::{DcsSection, Etcd as Settings, TlsFiles};
-use howdah::stores::etcd::{Etcd as Handle, connect};
-use howdah::stores::{
-    Backend as _, Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write,
-};
-use howdah::types::MemberName;
+use howdah_config::{DcsSection, Etcd as Settings, TlsFiles};
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Write};
+use howdah_stores::etcd::{Etcd as Handle, connect};
+use howdah_stores::{Backend as _, Store};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -402,7 +401,7 @@ async fn history_begins_anew() -> Outcome {
     etcd.ready().await?;
     let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
     ensure!(
-        cluster == howdah::cluster::Cluster::default(),
+        cluster == howdah_core::cluster::Cluster::default(),
         "{cluster:?}"
     );
     refused(store.renew(&lease).await)?;

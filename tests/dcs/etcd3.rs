@@ -11,10 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_client::{GetOptions, Permission};
-use howdah::config::{Etcd as Settings, TlsFiles};
-use howdah::stores::etcd3::{Etcd3, connect};
-use howdah::stores::{Dcs, Document, Expect, Freshness, Identity, Store, Write};
-use howdah::types::MemberName;
+use howdah_config::{Etcd as Settings, TlsFiles};
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Write};
+use howdah_stores::Store;
+use howdah_stores::etcd3::{Etcd3, connect};
 use tokio::time::Instant;
 
 use crate::etcd_server::{Etcd, Options, newer};
@@ -562,7 +563,7 @@ async fn history_begins_anew() -> Outcome {
     etcd.ready().await?;
     let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
     ensure!(
-        cluster == howdah::cluster::Cluster::default(),
+        cluster == howdah_core::cluster::Cluster::default(),
         "{cluster:?}"
     );
     refused(store.renew(&lease).await)?;

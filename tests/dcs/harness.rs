@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use async_trait::async_trait;
-use howdah::cluster::{Cluster, Member, wire};
-use howdah::stores::{Freshness, Lease, Refusal, Store, Write};
-use howdah::types::MemberName;
+use howdah_core::cluster::{Cluster, Member, wire};
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Freshness, Lease, Refusal, Write};
+use howdah_stores::Store;
 use tokio::sync::watch;
 
 /// The server or servers of a store, on which cases create their clusters.
@@ -187,7 +188,7 @@ pub(crate) fn name(text: &str) -> MemberName {
 /// A member document that contains only a WAL position.
 pub(crate) fn document(position: u64) -> String {
     let mut member = Member::unknown(name("unused"));
-    member.xlog_location = Some(howdah::types::Lsn(position));
+    member.xlog_location = Some(howdah_core::types::Lsn(position));
     wire::member_text(&member)
 }
 
@@ -375,15 +376,15 @@ pub(crate) use own;
 
 /// The etcd section of a reloaded configuration, with these credentials.
 #[cfg(any(feature = "etcd", feature = "etcd3"))]
-pub(crate) fn reloaded(user: &str, password: &str) -> howdah::config::Etcd {
-    howdah::config::Etcd {
+pub(crate) fn reloaded(user: &str, password: &str) -> howdah_config::Etcd {
+    howdah_config::Etcd {
         endpoints: vec!["http://elsewhere:2379".to_owned()],
         srv: None,
         srv_suffix: None,
         https: false,
         use_proxies: false,
         username: Some(user.to_owned()),
-        password: Some(howdah::config::Secret::new(password)),
-        tls: howdah::config::TlsFiles::default(),
+        password: Some(howdah_core::secret::Secret::new(password)),
+        tls: howdah_config::TlsFiles::default(),
     }
 }

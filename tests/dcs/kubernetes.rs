@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::config::Kubernetes as Section;
-use howdah::stores::kubernetes::Kubernetes as Handle;
-use howdah::stores::kubernetes::access::Access;
-use howdah::stores::{Document, Expect, Freshness, Identity, Refusal, Store, Write};
-use howdah::types::MemberName;
+use howdah_config::Kubernetes as Section;
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Document, Expect, Freshness, Identity, Refusal, Write};
+use howdah_stores::Store;
+use howdah_stores::kubernetes::Kubernetes as Handle;
+use howdah_stores::kubernetes::access::Access;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -155,12 +156,7 @@ struct Settings {
 }
 
 fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Handle>> {
-    howdah::stores::kubernetes::connect(
-        identity,
-        &settings.section,
-        "demo",
-        settings.access.clone(),
-    )
+    howdah_stores::kubernetes::connect(identity, &settings.section, "demo", settings.access.clone())
 }
 
 fn access(kubernetes: &Kubernetes, server: &str, token: &str) -> anyhow::Result<Access> {

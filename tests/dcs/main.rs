@@ -62,12 +62,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::join_all;
-use harness::{Backend, Case, Needs};
-use howdah::clock;
-use table::{Line, Verdict};
+use howdah_support::clock;
 use testkit::port;
 use testkit::servers::{disk, etcd_server, kubernetes_server, server};
 use tokio::sync::Semaphore;
+
+use harness::{Backend, Case, Needs};
+use table::{Line, Verdict};
 use watch::Running;
 
 type Starting = Pin<Box<dyn Future<Output = anyhow::Result<Rc<dyn Backend>>>>>;

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::config::{Config, DcsSection, FakeEnvironment, Kubernetes as Section};
+use howdah_config::{Config, DcsSection, FakeEnvironment, Kubernetes as Section};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 

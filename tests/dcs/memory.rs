@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah::stores::memory::{Fault, MemoryDcs, MemoryNode, MemoryStore};
-use howdah::stores::{Identity, Store};
-use howdah::types::{MemberName, Moment};
+use howdah_core::types::{MemberName, Moment};
+use howdah_member::dcs::Identity;
+use howdah_member::dcs::memory::{Fault, MemoryDcs, MemoryNode, MemoryStore};
+use howdah_stores::Store;
 
 use crate::harness::{Backend, Cut, Harness};
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use howdah::stores::raft::{self, ExternalClient, RaftNode, Settings};
-use howdah::stores::{Freshness, Identity, Store};
-use howdah::types::MemberName;
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Freshness, Identity};
+use howdah_stores::Store;
+use howdah_stores::raft::{self, ExternalClient, NodeSettings, RaftNode};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -65,10 +66,10 @@ impl Backend for Raft {
                 harness.links.insert((from, to), link);
             }
             let disk = tempfile::tempdir()?;
-            let settings = Settings {
+            let settings = NodeSettings {
                 partner_addrs: addresses.clone(),
                 detour: Some(Arc::new(move |to| detours[to].clone())),
-                ..Settings::new(BASE, address, disk.path().to_owned())
+                ..NodeSettings::new(BASE, address, disk.path().to_owned())
             };
             harness.nodes.push(RaftNode::start(settings).await?);
             harness.disks.push(disk);

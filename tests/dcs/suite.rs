@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures_util::future::join_all;
-use howdah::clock;
-use howdah::cluster::Initialize;
-use howdah::stores::{Document, Expect, Freshness, Refusal, Store, Write};
+use howdah_core::cluster::Initialize;
+use howdah_member::dcs::{Document, Expect, Freshness, Refusal, Write};
+use howdah_stores::Store;
+use howdah_support::clock;
 use tokio::time::Instant;
 
 use crate::harness::{
@@ -850,7 +851,7 @@ async fn groups_are_read_together(h: &dyn Harness) -> Outcome {
     ensure!(
         groups[&12]
             .leader_member()
-            .is_some_and(|leader| { leader.role == Some(howdah::types::Role::Primary) })
+            .is_some_and(|leader| { leader.role == Some(howdah_core::types::Role::Primary) })
     );
     Ok(())
 }
@@ -863,7 +864,7 @@ async fn delete_cluster_removes_everything(h: &dyn Harness) -> Outcome {
     done(ctl.delete_cluster().await)?;
     let cluster = latest(&a).await?;
     ensure!(
-        cluster == howdah::cluster::Cluster::default(),
+        cluster == howdah_core::cluster::Cluster::default(),
         "{cluster:?}"
     );
     refused(a.renew(&lease).await)?;

@@ -9,8 +9,9 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use howdah::clock;
-use howdah::stores::{Store, Write};
+use howdah_member::dcs::Write;
+use howdah_stores::Store;
+use howdah_support::clock;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

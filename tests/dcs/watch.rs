@@ -8,8 +8,8 @@ use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 
 /// After this long without a heartbeat, the test thread counts as blocked and not just busy.
 const BLOCKED: Duration = Duration::from_secs(90);

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use async_trait::async_trait;
-use howdah::config::Secret;
-use howdah::stores::raft::{self, ExternalClient};
-use howdah::stores::{Document, Expect, Freshness, Identity, Store, Write};
-use howdah::types::MemberName;
+use howdah_core::secret::Secret;
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Document, Expect, Freshness, Identity, Write};
+use howdah_stores::Store;
+use howdah_stores::raft::{self, ExternalClient};
 use tempfile::TempDir;
 
 use crate::disk::HungDisk;

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use howdah::config::{TlsFiles, Zookeeper as Settings};
-use howdah::stores::zookeeper::{Zookeeper as Handle, connect, exhibitor};
-use howdah::stores::{Dcs, Document, Expect, Freshness, Identity, Refusal, Store, Write};
-use howdah::types::MemberName;
+use howdah_config::{TlsFiles, Zookeeper as Settings};
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Write};
+use howdah_stores::Store;
+use howdah_stores::zookeeper::{Zookeeper as Handle, connect, exhibitor};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -677,7 +678,7 @@ async fn history_begins_anew() -> Outcome {
     zookeeper.ready().await?;
     let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
     ensure!(
-        cluster == howdah::cluster::Cluster::default(),
+        cluster == howdah_core::cluster::Cluster::default(),
         "{cluster:?}"
     );
     eventually("the refusal", async || {
@@ -803,7 +804,7 @@ async fn servers_are_discovered() -> Outcome {
             let _ = stream.write_all(answer.as_bytes()).await;
         }
     });
-    let settings = howdah::config::Exhibitor {
+    let settings = howdah_config::Exhibitor {
         // Exhibitor listens only on 127.0.0.1.
         hosts: [9, 8, 1, 7].map(|host| format!("127.0.0.{host}")).to_vec(),
         port,

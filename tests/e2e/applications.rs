@@ -9,8 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
-
+use howdah_support::clock;
 use testkit::safety::Rule;
 
 use crate::docker::{Lab, wait_until};
@@ -128,7 +127,7 @@ impl Drop for Client {
 }
 
 /// Waits until every worker has committed rows that it began after this call. `fault` says what has happened, and when.
-fn all_are_served(clients: &[Client], (fault, at): (&str, howdah::types::Moment)) {
+fn all_are_served(clients: &[Client], (fault, at): (&str, howdah_core::types::Moment)) {
     let mut waiting: Vec<_> = clients.iter().map(|it| (it, it.progress())).collect();
     wait_until(&format!("all are served after {fault}"), PATIENCE, || {
         let took = clock::now().since(at);

@@ -343,8 +343,10 @@ fn a_malformed_document_in_the_store_is_named_and_survived() {
             ])
             .unwrap();
     }
-    let later = howdah::clock::now() + Duration::from_secs(8);
-    wait_until("a ttl is over", SOON, || howdah::clock::now() > later);
+    let later = howdah_support::clock::now() + Duration::from_secs(8);
+    wait_until("a ttl is over", SOON, || {
+        howdah_support::clock::now() > later
+    });
     cluster.await_healthy();
     assert_eq!(cluster.primary().sql("select 1").unwrap(), "1");
     let logs: Vec<String> = (cluster.nodes.iter())

@@ -4,9 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
-use howdah::clock;
+use howdah_support::clock;
 use tempfile::TempDir;
-
 use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
 use testkit::recorder::Recorder;
 use testkit::safety::Rule;

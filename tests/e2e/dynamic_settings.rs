@@ -80,8 +80,10 @@ fn paused_means_paused() {
     wait_until("PostgreSQL is down", TIMEOUT, || {
         primary.sql("select 1").is_err()
     });
-    let later = howdah::clock::now() + std::time::Duration::from_secs(8);
-    wait_until("a ttl is over", TIMEOUT, || howdah::clock::now() > later);
+    let later = howdah_support::clock::now() + std::time::Duration::from_secs(8);
+    wait_until("a ttl is over", TIMEOUT, || {
+        howdah_support::clock::now() > later
+    });
     assert!(
         cluster.nodes.iter().all(|node| !node.is_primary()),
         "nobody acts in pause"

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use testkit::judge::assert_kept;
 use testkit::recorder::Recorder;
 

@@ -389,7 +389,7 @@ fn extensions_are_declared_extracted_imported_and_moved_with_their_rows() {
 
     let secret = format!(
         "--env=PATRONI_SECRET={}",
-        howdah::config::cluster_secret::ClusterSecret::generate()
+        howdah_config::cluster_secret::ClusterSecret::generate()
     );
     let follow = [
         "--env=PATRONI_IMPORT_FOLLOW=logical",

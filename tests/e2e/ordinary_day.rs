@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 
 use crate::docker::{Container, Lab, docker, image, wait_until};
 use crate::production::PATIENCE;

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use testkit::containers::production::application::{Application, query};
 use testkit::containers::production::machines::{Machine, Machines, pid};
 use testkit::judge;

@@ -3,7 +3,7 @@
 mod declared;
 mod updates;
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 use serde_json::Value;
 use testkit::releases::stored;
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 
 use crate::docker::{Container, Lab};
 

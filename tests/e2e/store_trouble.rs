@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
-
+use howdah_support::clock;
 use testkit::judge::{Ack, assert_kept, assert_one_steady_writer, longest_gap, missing};
 use testkit::recorder::Recorder;
 use testkit::safety::Rule;

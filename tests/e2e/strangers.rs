@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use howdah::api::routes::{self, Audience};
-use howdah::peers::{Client, ClientSettings};
+use howdah_api::routes::{self, Audience};
+use howdah_peers::{Client, ClientSettings};
 use testkit::containers::production::{MEMBERS, await_whole, member_options};
 
 use crate::client::{self, block_on};

@@ -7,9 +7,8 @@ mod members_lease;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::{Value, json};
-
 use testkit::judge::{Ack, assert_one_writer, await_kept, outage};
 use testkit::recorder::{Addresses, Recorder};
 

@@ -5,9 +5,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::Value;
-
 use testkit::judge::{assert_kept, assert_one_writer};
 use testkit::recorder::Recorder;
 
@@ -185,7 +184,7 @@ fn the_first_commands_of_the_page() {
 #[test]
 fn the_services_of_the_page() {
     let [github, gitlab] =
-        ["steps:", "script:"].map(|words| howdah::config::yaml::parse(&example(words)).unwrap());
+        ["steps:", "script:"].map(|words| howdah_config::yaml::parse(&example(words)).unwrap());
     for (variables, words, step) in [
         (
             &github["services"]["db"]["env"],

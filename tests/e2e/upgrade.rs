@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::Value;
 use testkit::judge::{assert_kept, assert_one_steady_writer, longest_gap};
 use testkit::recorder::Recorder;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, TIMEOUT, give, wait_until};

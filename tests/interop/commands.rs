@@ -426,7 +426,7 @@ fn both_daemons_describe_a_running_instance_alike() {
             .output()
             .unwrap();
         assert!(output.status.success(), "{whose:?}: {output:?}");
-        howdah::config::yaml::parse(&String::from_utf8(output.stdout).unwrap()).unwrap()
+        howdah_config::yaml::parse(&String::from_utf8(output.stdout).unwrap()).unwrap()
     });
     for part in [
         "/bootstrap/dcs/postgresql/parameters/max_connections",

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::{Value, json};
 use testkit::judge::{assert_kept, assert_one_writer, await_kept};
 use testkit::recorder::Recorder;

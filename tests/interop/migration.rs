@@ -1,7 +1,6 @@
 //! Migrates a running cluster from Patroni to Howdah and back, member by member, on the same data directories and under write load.
 
-use howdah::clock;
-
+use howdah_support::clock;
 use testkit::judge::{assert_one_writer, longest_gap, missing};
 use testkit::recorder::Recorder;
 use testkit::safety::Rule;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::Value;
 use testkit::judge::{assert_kept, assert_one_writer, longest_gap};
 use testkit::recorder::Recorder;
@@ -12,7 +12,6 @@ use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind};
 use crate::tools::Tools;
-
 use Kind::{Howdah, Patroni};
 
 /// The `ttl` of these clusters plus the time for an election.

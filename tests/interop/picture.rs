@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use howdah::types::Lsn;
+use howdah_core::types::Lsn;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Node};

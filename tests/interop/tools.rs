@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::types::Lsn;
+use howdah_core::types::Lsn;
+use howdah_support::clock;
 use serde::Deserialize;
 use serde_json::json;
 

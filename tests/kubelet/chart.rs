@@ -1,7 +1,7 @@
 //! A user's first month with the chart in the production mode, while an application writes.
 
-use howdah::clock;
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
+use howdah_support::clock;
 
 use crate::clients::Clients;
 use crate::docker::wait_until;

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::postgres::Credentials;
-use howdah::postgres::files::conninfo::Upstream;
-use howdah::postgres::sql::Target;
-use howdah::types::Moment;
+use howdah_core::types::Moment;
+use howdah_postgres::Credentials;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::sql::Target;
+use howdah_support::clock;
 use testkit::containers::client::block_on;
 use testkit::judge::{Server, assert_kept, outage};
 use testkit::recorder::{CREATE_TABLE, Habit, Recorder, Route};

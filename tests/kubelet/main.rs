@@ -13,7 +13,7 @@ mod machines;
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use testkit::containers::docker;
 
 use clients::Clients;

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,14 +10,15 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use howdah::api::{self, Settings};
-use howdah::clock;
-use howdah::config::{BasicAuth, Secret};
-use howdah::peers::ClientSettings;
-use howdah::stores::Identity;
-use howdah::stores::memory::{MemoryNode, MemoryStore};
-use howdah::types::{Lsn, MemberName, PgState, PgVersion, Role};
-use howdah::view::node::{
+use howdah_api::ApiSettings;
+use howdah_config::BasicAuth;
+use howdah_core::secret::Secret;
+use howdah_core::types::{Lsn, MemberName, PgState, PgVersion, Role};
+use howdah_member::dcs::Identity;
+use howdah_member::dcs::memory::{MemoryNode, MemoryStore};
+use howdah_peers::ClientSettings;
+use howdah_support::clock;
+use howdah_view::node::{
     Command, NodeView, PgTimestamp, PostgresStatus, RestartOutcome, Snapshot, ViewSender, Xlog,
 };
 use serde_json::{Value, json};
@@ -83,18 +84,18 @@ fn serve(name: &str, role: Role, store: &MemoryStore) -> Served {
         username: "ops".to_owned(),
         password: Secret::new("pa:ss"),
     };
-    let settings = Settings {
+    let settings = ApiSettings {
         listen: "127.0.0.1:0".to_owned(),
         authentication: Some(credentials.clone()),
         client: ClientSettings {
             credentials: Some(credentials),
             ..ClientSettings::default()
         },
-        ..Settings::default()
+        ..ApiSettings::default()
     };
     let slot = Arc::new(OnceLock::new());
     assert!(
-        slot.set(store.handle(&identity(name)) as howdah::stores::Store)
+        slot.set(store.handle(&identity(name)) as howdah_stores::Store)
             .is_ok()
     );
     let (address_sender, address) = channel();
@@ -107,7 +108,9 @@ fn serve(name: &str, role: Role, store: &MemoryStore) -> Served {
         runtime.block_on(async move {
             let (_settings, settings) = watch::channel(Arc::new(settings));
             let (commands, mut asked) = mpsc::channel(8);
-            let bound = api::bind(settings, seen, commands, slot).await.unwrap();
+            let bound = howdah_api::bind(settings, seen, commands, slot)
+                .await
+                .unwrap();
             address_sender
                 .send(bound.address().borrow().to_string())
                 .unwrap();

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::init::{Guard, Init as _, ProcessId};
+use howdah_init::{Guard, Init as _, ProcessId};
+use howdah_support::clock;
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
 
@@ -120,7 +120,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
                     .set_deadline(clock::now() + Duration::from_millis(number(2)))
                     .unwrap();
             } else {
-                let left = howdah::init::watchdog_left_armed();
+                let left = howdah_init::watchdog_left_armed();
                 let left = left.map_or("nothing".to_owned(), |path| path.display().to_string());
                 note(dir, "left", &left);
             }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::init::{self, Limits, Options};
+use howdah_init::{Limits, Options};
+use howdah_support::clock;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Where init runs.
@@ -21,7 +21,7 @@ pub(crate) enum Kind {
 /// Runs this binary as init: `init DIR MODE…`.
 pub(crate) fn play_init(args: &[String]) -> ExitCode {
     let agent = ["agent".to_owned()].into_iter().chain(args.iter().cloned());
-    init::run(Options {
+    howdah_init::run(Options {
         program: std::env::current_exe().unwrap(),
         arg0: "agent-of-the-test".into(),
         args: agent.map(Into::into).collect(),

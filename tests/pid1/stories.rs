@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 use rustix::process::Signal;
 
 use crate::stage::{Kind, Stage, wait_until};
@@ -175,7 +175,7 @@ fn a_failure_without_postgres_is_final(kind: Kind) {
 }
 
 fn postgres_left_over_at_a_normal_end(kind: Kind) {
-    for status in [0, howdah::init::EXIT_LOG_QUEUE_FULL] {
+    for status in [0, howdah_init::EXIT_LOG_QUEUE_FULL] {
         let mut stage = Stage::start(kind, &["end-with-postgres", &status.to_string()]);
         stage.ends_with(status.into());
         // In a paused cluster the agent leaves PostgreSQL running. Init stops it only as PID 1, and then with a fast shutdown.
@@ -335,6 +335,6 @@ fn renewing_keeps_postgres(kind: Kind) {
 
 fn a_fence_without_recovery_shows_in_the_status(kind: Kind) {
     let mut stage = Stage::start(kind, &["fenced", "800"]);
-    stage.ends_with(howdah::init::EXIT_FENCED.into());
+    stage.ends_with(howdah_init::EXIT_FENCED.into());
     assert!(!stage.postgres_runs());
 }

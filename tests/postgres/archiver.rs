@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::postgres::sql::Target;
-use howdah::postgres::wal::archiver::{self, CatchUpError};
-use howdah::postgres::wal::spool::Spool;
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::archiver::{self, CatchUpError};
+use howdah_postgres::wal::spool::Spool;
+use howdah_support::clock;
 
 use crate::cluster::{Cluster, drop_root};
 

@@ -7,13 +7,14 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::port::free_port;
-use howdah::postgres::process::start::{self, Output};
-use howdah::postgres::process::{self, Postmaster};
-use howdah::postgres::ready::{self, Readiness};
-use howdah::postgres::{Credentials, Settings};
+use howdah_postgres::process::start::{self, Output};
+use howdah_postgres::process::{self, Postmaster};
+use howdah_postgres::protocol::ready::{self, Readiness};
+use howdah_postgres::{Credentials, Settings};
 use rustix::process::{Gid, Signal, Uid};
 use tempfile::TempDir;
+
+use crate::port::free_port;
 
 /// One server.
 pub(crate) struct Cluster {

@@ -6,30 +6,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use howdah::postgres::bootstrap;
-use howdah::postgres::clone::{self, CloneError, CloneRequest, Method, Progress, Source};
-use howdah::postgres::comparison::{self, Relation, Server};
-use howdah::postgres::control;
-use howdah::postgres::directory::{self, Contents, Removal};
-use howdah::postgres::files::changes;
-use howdah::postgres::files::conninfo::{Conninfo, PrimaryConninfo, Upstream, primary_conninfo};
-use howdah::postgres::files::introspect;
-use howdah::postgres::files::params::{
+use howdah_core::slots::{self, DesiredSlot, PlanInputs, SlotAction};
+use howdah_core::types::{PgVersion, SystemId};
+use howdah_postgres::comparison::{self, Relation, Server};
+use howdah_postgres::creation::bootstrap;
+use howdah_postgres::creation::clone::{self, CloneError, CloneRequest, Method, Progress, Source};
+use howdah_postgres::directory::{self, Contents, Removal};
+use howdah_postgres::files::conninfo::{Conninfo, PrimaryConninfo, Upstream, primary_conninfo};
+use howdah_postgres::files::params::{
     self, FollowInputs, Parameters, ServerInputs, SynchronousNames, follow_settings,
     server_settings,
 };
-use howdah::postgres::files::render;
-use howdah::postgres::files::write::{self, DesiredFiles, Recovery};
-use howdah::postgres::process::start::{self, Output};
-use howdah::postgres::process::{self, Postmaster};
-use howdah::postgres::ready::{self, Readiness};
-use howdah::postgres::rewind::{self, RewindRequest};
-use howdah::postgres::sql::{SqlError, Target};
-use howdah::postgres::stop::{self, Mode};
-use howdah::postgres::wal::slots::{carry_out, read};
-use howdah::postgres::{Credentials, Settings};
-use howdah::slots::{self, DesiredSlot, PlanInputs, SlotAction};
-use howdah::types::{PgVersion, SystemId};
+use howdah_postgres::files::write::{self, DesiredFiles, Recovery};
+use howdah_postgres::files::{changes, introspect, render};
+use howdah_postgres::process::start::{self, Output};
+use howdah_postgres::process::{self, Postmaster};
+use howdah_postgres::protocol::ready::{self, Readiness};
+use howdah_postgres::rewind::{self, RewindRequest};
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_postgres::wal::slots::{carry_out, read};
+use howdah_postgres::{Credentials, Settings, control};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 

@@ -4,9 +4,9 @@ use std::io::Read as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use howdah::clock;
-use howdah::postgres::drain::{HEALTH_CHECK_GRACE, HELD_CHECK_GRACE, drain, end_long_idle};
-use howdah::postgres::sql::{Session, Target};
+use howdah_postgres::sql::{Session, Target};
+use howdah_postgres::upkeep::drain::{HEALTH_CHECK_GRACE, HELD_CHECK_GRACE, drain, end_long_idle};
+use howdah_support::clock;
 
 use crate::cluster::{Cluster, drop_root, eventually};
 

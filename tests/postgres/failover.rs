@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use howdah::postgres::directory::promotion;
-use howdah::postgres::process::{Process, kill_tree, reload};
-use howdah::postgres::promote::{self, Promoted};
-use howdah::postgres::{control, ready, stop};
-use howdah::types::Timeline;
+use howdah_core::types::Timeline;
+use howdah_postgres::control;
+use howdah_postgres::directory::promotion;
+use howdah_postgres::process::{Process, kill_tree, reload};
+use howdah_postgres::promote::{self, Promoted};
+use howdah_postgres::protocol::ready;
+use howdah_postgres::server::stop;
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, drop_root, eventually};
@@ -32,12 +34,12 @@ async fn fail_over(cut_first: bool) -> Duration {
         standby.psql("select count(*) from pg_class where relname = 't'") == "1"
     })
     .await;
-    let old = match howdah::postgres::process::pidfile::find(&primary.settings) {
-        howdah::postgres::process::pidfile::Found::Postmaster(old) => old,
+    let old = match howdah_postgres::process::pidfile::find(&primary.settings) {
+        howdah_postgres::process::pidfile::Found::Postmaster(old) => old,
         other => panic!("{other:?}"),
     };
-    let new = match howdah::postgres::process::pidfile::find(&standby.settings) {
-        howdah::postgres::process::pidfile::Found::Postmaster(new) => new,
+    let new = match howdah_postgres::process::pidfile::find(&standby.settings) {
+        howdah_postgres::process::pidfile::Found::Postmaster(new) => new,
         other => panic!("{other:?}"),
     };
 
@@ -105,8 +107,8 @@ async fn a_primary_is_not_promoted() {
 async fn a_new_primary_that_dies_at_once_has_left_its_timeline() {
     drop_root();
     let (_primary, standby) = pair().await;
-    let postmaster = match howdah::postgres::process::pidfile::find(&standby.settings) {
-        howdah::postgres::process::pidfile::Found::Postmaster(postmaster) => postmaster,
+    let postmaster = match howdah_postgres::process::pidfile::find(&standby.settings) {
+        howdah_postgres::process::pidfile::Found::Postmaster(postmaster) => postmaster,
         other => panic!("{other:?}"),
     };
     let is_checkpointer = |child: &Process| {
@@ -135,8 +137,8 @@ async fn a_new_primary_that_dies_at_once_has_left_its_timeline() {
 async fn a_standby_stops_without_a_checkpoint_of_its_own() {
     drop_root();
     let (_primary, standby) = pair().await;
-    let postmaster = match howdah::postgres::process::pidfile::find(&standby.settings) {
-        howdah::postgres::process::pidfile::Found::Postmaster(postmaster) => postmaster,
+    let postmaster = match howdah_postgres::process::pidfile::find(&standby.settings) {
+        howdah_postgres::process::pidfile::Found::Postmaster(postmaster) => postmaster,
         other => panic!("{other:?}"),
     };
     assert!(reload(&postmaster).unwrap());
@@ -161,8 +163,8 @@ async fn a_promotion_that_is_under_way_shows_in_the_directory() {
     drop_root();
     let (_primary, standby) = pair().await;
     let data_dir = &standby.settings.data_dir;
-    let postmaster = match howdah::postgres::process::pidfile::find(&standby.settings) {
-        howdah::postgres::process::pidfile::Found::Postmaster(postmaster) => postmaster,
+    let postmaster = match howdah_postgres::process::pidfile::find(&standby.settings) {
+        howdah_postgres::process::pidfile::Found::Postmaster(postmaster) => postmaster,
         other => panic!("{other:?}"),
     };
     let is_startup = |child: &Process| {

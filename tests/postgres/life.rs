@@ -4,18 +4,17 @@ use std::fs;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah::clock;
-use howdah::postgres::comparison;
-use howdah::postgres::control::{self, ControlData, ControlState};
-use howdah::postgres::process::binaries;
-use howdah::postgres::process::pidfile::{self, Found};
-use howdah::postgres::process::start::{self, Output, StartError};
-use howdah::postgres::process::{self, Postmaster, Process};
-use howdah::postgres::ready::{self, Ping, Readiness};
-use howdah::postgres::sql::Target;
-use howdah::postgres::stop::{self, Hooks, Mode, Stopped};
-use howdah::postgres::wal::consumers::{self, Consumers};
-use howdah::types::{Lsn, PgVersion};
+use howdah_core::types::{Lsn, PgVersion};
+use howdah_postgres::comparison;
+use howdah_postgres::control::{self, ControlData, ControlState};
+use howdah_postgres::process::pidfile::{self, Found};
+use howdah_postgres::process::start::{self, Output, StartError};
+use howdah_postgres::process::{self, Postmaster, Process, binaries};
+use howdah_postgres::protocol::ready::{self, Ping, Readiness};
+use howdah_postgres::server::stop::{self, Hooks, Mode, Stopped};
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::consumers::{self, Consumers};
+use howdah_support::clock;
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, drop_root, eventually};
@@ -103,7 +102,7 @@ async fn both_readers_of_the_control_file_agree() {
     let cluster = Cluster::create();
     let mut tool = cluster.settings.tool("pg_controldata");
     tool.arg(&cluster.settings.data_dir);
-    let output = howdah::postgres::process::binaries::run_checked(tool)
+    let output = howdah_postgres::process::binaries::run_checked(tool)
         .await
         .unwrap();
     assert_eq!(
@@ -157,14 +156,14 @@ async fn the_end_of_a_crashed_primarys_wal_is_found_many_segments_after_its_chec
         .unwrap();
     let control = control::read(settings).await.unwrap();
     let (wal, end) = comparison::end_of_wal(settings, PgVersion(150_000), &control).unwrap();
-    let read_whole = howdah::postgres::wal::records::end_from(&wal, control.checkpoint);
+    let read_whole = howdah_postgres::wal::records::end_from(&wal, control.checkpoint);
     assert_eq!(Some(end.last), read_whole.map(|it| it.last));
     assert!(end.last.next.0 > control.checkpoint.0 + 13 * wal.segment_bytes());
 }
 
 #[tokio::test]
 async fn a_restore_notes_the_commits_after_the_last_checkpoint_of_a_crashed_server() {
-    use howdah::postgres::directory::exchange::Replacement;
+    use howdah_postgres::directory::exchange::Replacement;
 
     drop_root();
     let cluster = Cluster::create();
@@ -179,14 +178,14 @@ async fn a_restore_notes_the_commits_after_the_last_checkpoint_of_a_crashed_serv
     let history = restored.join("pg_wal/00000002.history");
     fs::create_dir_all(history.parent().unwrap()).unwrap();
     fs::write(&history, "1\t0/100\tno reason\n").unwrap();
-    howdah::backup::restore::undo::note_end(settings)
+    howdah_backup::restore::undo::note_end(settings)
         .await
         .unwrap();
     let text = fs::read_to_string(history).unwrap();
     let (_, noted) = text.lines().next().unwrap().rsplit_once(' ').unwrap();
     let lsn = |text: &str| text.trim().parse::<Lsn>().unwrap();
     assert!(lsn(noted) > lsn(&committed), "{text}");
-    let last = howdah::backup::restore::undo::last_segment(settings).await;
+    let last = howdah_backup::restore::undo::last_segment(settings).await;
     assert_eq!(last.unwrap(), segment.trim());
 }
 

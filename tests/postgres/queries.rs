@@ -2,22 +2,21 @@
 
 use std::time::Duration;
 
-use howdah::config::env::is_for_libpq;
-use howdah::config::superusers::Superusers;
-use howdah::postgres::control::{self, ControlState};
-use howdah::postgres::directory::roles;
-use howdah::postgres::files::conninfo::Upstream;
-use howdah::postgres::files::params::Parameters;
-use howdah::postgres::files::validate;
-use howdah::postgres::observe::{Observer, SampleOptions};
-use howdah::postgres::process::{Process, reload};
-use howdah::postgres::promote;
-use howdah::postgres::single_user;
-use howdah::postgres::sql::Target;
-use howdah::postgres::stop::{self, Mode};
-use howdah::postgres::wal::slot_copy::snapshot_name;
-use howdah::postgres::{Credentials, Settings};
-use howdah::types::{Lsn, PgVersion, ReplicationState, Timeline};
+use howdah_config::env::is_for_libpq;
+use howdah_config::superusers::Superusers;
+use howdah_core::types::{Lsn, PgVersion, ReplicationState, Timeline};
+use howdah_postgres::control::{self, ControlState};
+use howdah_postgres::directory::roles;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::files::params::Parameters;
+use howdah_postgres::files::validate;
+use howdah_postgres::inspection::observe::{Observer, SampleOptions};
+use howdah_postgres::process::{Process, reload};
+use howdah_postgres::server::single_user;
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::slot_copy::snapshot_name;
+use howdah_postgres::{Credentials, Settings, promote};
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, drop_root, eventually};
@@ -300,7 +299,7 @@ async fn replication_commands_and_timeline_history() {
     let history = session.timeline_history(Timeline(2)).await.unwrap();
     assert_eq!(history.len(), 1);
     assert!(
-        history[0].timeline == Timeline(1) && history[0].switch <= system.position,
+        history[0].timeline == Timeline(1) && history[0].switch_point <= system.position,
         "{history:?}"
     );
     // Timeline 1 has no history file. Asking the server for it would cause an error, which the server would log.
@@ -756,7 +755,7 @@ async fn a_lock_on_a_catalog_neither_hides_the_server_nor_uses_up_its_connection
 
 #[tokio::test]
 async fn the_files_show_a_logical_slot_and_the_catalogs_a_closed_database() {
-    use howdah::postgres::wal::logical_slot_files;
+    use howdah_postgres::wal::logical_slot_files;
     drop_root();
     let mut cluster = Cluster::create();
     cluster.arguments.push("--wal_level=logical".to_owned());
@@ -771,7 +770,7 @@ async fn the_files_show_a_logical_slot_and_the_catalogs_a_closed_database() {
 
     cluster.psql("CREATE DATABASE closed ALLOW_CONNECTIONS false");
     let session = Target::local(&cluster.settings).connect().await.unwrap();
-    let hazards = howdah::postgres::hazards::query(&session, &[])
+    let hazards = howdah_postgres::inspection::hazards::query(&session, &[])
         .await
         .unwrap();
     assert_eq!(

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use howdah::postgres::sql::Target;
-use howdah::postgres::stop::{self, Mode};
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::sql::Target;
 
 use crate::cluster::{Cluster, drop_root};
 
@@ -81,7 +81,7 @@ async fn certificates_of_version_1_and_without_alternative_names_count_as_in_lib
                 Ok(session) => session.query_one(query, &[]).await.unwrap().get(0),
                 Err(_) => false,
             };
-            let version = howdah::types::PgVersion(150_000);
+            let version = howdah_core::types::PgVersion(150_000);
             let mut psql = settings.client("dbname", "psql", "postgres", version);
             let libpq = psql.args(["-XAtc", query]).output().await.unwrap();
             assert_eq!(
@@ -109,7 +109,7 @@ async fn a_required_channel_binding_is_made_or_the_login_fails() {
     let mut settings = cluster.settings.clone();
     settings.use_unix_socket = false;
     settings.superuser.username = Some("bound".to_owned());
-    settings.superuser.password = Some(howdah::config::Secret::new("word"));
+    settings.superuser.password = Some(howdah_core::secret::Secret::new("word"));
     settings.superuser.channel_binding = Some("require".to_owned());
     for (ssl, key) in [
         ("off", "rsa:2048"),

@@ -1,6 +1,6 @@
 //! Scenarios in which something stops working without dying.
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::catalogue::{history, number, other, ttl};
 use crate::faults::Fault;

@@ -1,7 +1,7 @@
 //! Starts all members in any order, from any mix of empty, reverted, foreign and current disks. The store is reverted or lost with them.
 
-use howdah::ha::observation::{Listed, Synchronous};
-use howdah::ha::{Decision, Memory, Observation, decide};
+use howdah_core::ha::observation::{Listed, Synchronous};
+use howdah_core::ha::{Decision, Memory, Observation, decide};
 
 use crate::catalogue::ttl;
 use crate::faults::Fault;
@@ -138,7 +138,7 @@ fn ignores_the_list(obs: &Observation, memory: &Memory) -> Decision {
 fn planted_empty_database_beside_a_survivor_is_found() {
     is_found(Mix::StoreIsLost, "best copy", |world| {
         world.core = |obs, memory| match obs.postgres.directory {
-            howdah::ha::observation::Directory::Empty => ignores_the_list(obs, memory),
+            howdah_core::ha::observation::Directory::Empty => ignores_the_list(obs, memory),
             _ => decide(obs, memory),
         };
     });

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::faults::{Fault, Pick};
 use crate::invariants;

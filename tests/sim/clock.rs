@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::types::{Moment, WallTime};
+use howdah_core::types::{Moment, WallTime};
 
 use crate::rng::Rng;
 

@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::mem::{Discriminant, discriminant};
 
-use howdah::ha::Observation;
-use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{Directory, Process};
+use howdah_core::ha::Observation;
+use howdah_core::ha::decision::{Decision, Job, Step, Why};
+use howdah_core::ha::observation::{Directory, Process};
 
 /// An enum whose cases must all occur.
 trait Cases {

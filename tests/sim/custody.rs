@@ -1,7 +1,7 @@
 //! Changes the leader at random while the archive lags, refuses and hangs. Every segment of the last leader's history must reach the archive in the
 //! end, or be reported as a gap.
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::catalogue::{number, ttl};
 use crate::faults::{Fault, Pick};

@@ -1,9 +1,8 @@
 //! Immediate failover when the leader's container has exited, and planted faults for the conditions that make it safe.
 
-use howdah::ha::Memory;
-use howdah::ha::decide;
-use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{JobView, LeaseView, Observation};
+use howdah_core::ha::decision::{Decision, Job, Step, Why};
+use howdah_core::ha::observation::{JobView, LeaseView, Observation};
+use howdah_core::ha::{Memory, decide};
 
 use crate::faults::{Fault, Pick};
 use crate::store::Dynamic;

@@ -1,6 +1,6 @@
 //! Scenarios and a planted fault for disks that hang or come back from a snapshot.
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::catalogue::{history, number, other, ttl};
 use crate::faults::Fault;

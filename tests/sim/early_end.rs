@@ -3,7 +3,7 @@
 //! The new leader may then start before the old one can know. Two guarantees remain: the old leader stops as early as Patroni's would, and commits
 //! that were acknowledged in the synchronous modes are kept.
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::catalogue::{history, number, ttl};
 use crate::faults::{Fault, Pick};

@@ -17,16 +17,15 @@ use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, ConfigDocument, Initialize, Leader, SyncState};
-use howdah::ha::Memory;
-use howdah::ha::decide;
-use howdah::ha::decision::Job;
-use howdah::ha::observation::{
+use howdah_core::cluster::{Cluster, ConfigDocument, Initialize, Leader, SyncState};
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::{
     Acknowledged, Connection, Death, Divergence, JobEnd, JobView, LeaseView, Observation,
     ReceiveStop, Replication, SenderSyncState, Silence, StandbyNames, StoreView, Synchronous,
     Upstream,
 };
-use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
+use howdah_core::ha::{Memory, decide};
+use howdah_core::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
 
 use crate::observation;
 use crate::postgres::{Pg, Server};
@@ -296,7 +295,7 @@ impl Model {
                 role,
                 state,
                 n.pg.position().and_then(|position| position.timeline()),
-                howdah::cluster::Tags::default(),
+                howdah_core::cluster::Tags::default(),
                 Lsn(n.pg.end),
             );
             member.wal_link = n.memory.published_wal_link();

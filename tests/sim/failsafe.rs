@@ -168,7 +168,7 @@ fn one_that_the_topology_leaves_out_leads_when_it_alone_has_data() {
 
 /// Asserts that `story` leads to two writers with `core`, and to no violation with the real core.
 fn only_breaks(core: Core, story: impl Fn(&mut World, usize)) {
-    for (under_test, breaks) in [(howdah::ha::decide as Core, false), (core, true)] {
+    for (under_test, breaks) in [(howdah_core::ha::decide as Core, false), (core, true)] {
         let mut world = World::calm(1, 4, FAILSAFE);
         world.after(15_000);
         let leader = world.writer().expect("a leader after the beginning");

@@ -15,8 +15,8 @@ mod without_store;
 
 use std::time::Duration;
 
-use howdah::ha::observation::Synchronous;
-use howdah::types::WallTime;
+use howdah_core::ha::observation::Synchronous;
+use howdah_core::types::WallTime;
 
 use crate::rng::Rng;
 use crate::store::Dynamic;

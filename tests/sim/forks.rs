@@ -1,8 +1,8 @@
 //! Stores that fork by `continue-alone`: lost hosts return to a survivor, and the volume of a drill returns to a cluster that has gone on. In any
 //! order of starts, the side that was serving keeps its rows.
 
-use howdah::cluster::Intent;
-use howdah::ha::observation::Synchronous;
+use howdah_core::cluster::Intent;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::best_copy::LATEST_BOOT;
 use crate::catalogue::ttl;

@@ -2,8 +2,8 @@
 
 mod protocol;
 
-use howdah::ha::{Decision, Memory, Observation, decide};
-use howdah::lease::MIN_SILENCE_FAILOVER_TIMEOUT;
+use howdah_core::ha::{Decision, Memory, Observation, decide};
+use howdah_core::lease::MIN_SILENCE_FAILOVER_TIMEOUT;
 
 use crate::faults::{Fault, Pick};
 use crate::is_found_as;
@@ -86,7 +86,7 @@ fn a_leader_that_stands_still_for_less_than_the_timeout_stays() {
 /// Planted fault: the leader overwrites a revoked `tenure` with its next generation.
 fn disregards_the_revocation(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
-    if let howdah::ha::observation::StoreView::Fresh(cluster) = &mut obs.store
+    if let howdah_core::ha::observation::StoreView::Fresh(cluster) = &mut obs.store
         && obs.lease.is_some()
         && let Some(tenure) = &mut std::sync::Arc::make_mut(cluster).tenure
     {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use howdah::cluster::{Member, Tags, WalLink};
-use howdah::ha::observation::{
-    Divergence, FailsafeView, Heard, JobView, Local, Observation, Settings, StoreView, Tried,
+use howdah_core::cluster::{Member, Tags, WalLink};
+use howdah_core::ha::observation::{
+    Divergence, FailsafeView, HaSettings, Heard, JobView, Local, Observation, StoreView, Tried,
     Unusable, Upstream, WatchdogView,
 };
-use howdah::tunables::Tunables;
-use howdah::types::{Lsn, MemberName, Moment, PgState, PgVersion, Role, Timeline, WallTime};
+use howdah_core::tunables::Tunables;
+use howdah_core::types::{Lsn, MemberName, Moment, PgState, PgVersion, Role, Timeline, WallTime};
 
 use crate::postgres::Pg;
 use crate::store::{Dynamic, system_id};
@@ -37,7 +37,7 @@ pub(crate) fn plain(
         postgres: server(&Pg::empty()),
         job: JobView::Idle,
         peers: None,
-        listed: howdah::ha::observation::Listed::Nobody,
+        listed: howdah_core::ha::observation::Listed::Nobody,
         unheard: Default::default(),
         watchdog: WatchdogView {
             is_ready: true,
@@ -56,7 +56,7 @@ pub(crate) fn plain(
         silence: None,
         failure_reports: Default::default(),
         death: None,
-        holder: howdah::ha::ledger::HolderView::default(),
+        holder: howdah_core::ha::ledger::HolderView::default(),
         grant: None,
     }
 }
@@ -100,7 +100,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
     }
 }
 
-pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
+pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> HaSettings {
     let (loop_wait, disk_timeout) = match allowed.production {
         true => (Duration::from_secs(10), Duration::from_secs(15)),
         false => (LOOP_WAIT, DISK_TIMEOUT),
@@ -124,7 +124,7 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         fast_failover_timeout: allowed.fast.then_some(SILENCE),
         ..Tunables::default()
     };
-    Settings {
+    HaSettings {
         tunables,
         synchronous: dynamic.synchronous,
         standby_hosts: match allowed.production {
@@ -139,8 +139,8 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         may_clone_without_leader: allowed.restore,
         watchdog_required: allowed.watchdog == Watchdog::Required,
         hand_over: allowed.hand_over,
-        stop_margin: howdah::lease::stop_margin(dynamic.ttl),
-        ..Settings::default()
+        stop_margin: howdah_core::lease::stop_margin(dynamic.ttl),
+        ..HaSettings::default()
     }
 }
 
@@ -171,6 +171,7 @@ pub(crate) fn member(
     lsn: Lsn,
 ) -> Member {
     Member {
+        sends_api_key: true,
         name: name.clone(),
         session: None,
         conn_url: Some(format!("postgres://{name}:5432/postgres")),

@@ -1,7 +1,7 @@
 //! Gives the members another store one after the other, as a rollout with a forgotten setting does.
 
-use howdah::ha::decide;
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::decide;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::catalogue::ttl;
 use crate::faults::{Fault, Pick};

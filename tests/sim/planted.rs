@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::Initialize;
-use howdah::ha::Memory;
-use howdah::ha::decide;
-use howdah::ha::decision::{Decision, Job, Step, StopMode, StopPurpose, Why, Write};
-use howdah::ha::observation::{
+use howdah_core::cluster::Initialize;
+use howdah_core::ha::decision::{Decision, Job, Step, StopMode, StopPurpose, Why, Write};
+use howdah_core::ha::observation::{
     Connection, Directory, JobView, Observation, Peer, Position, Process, StandbyNames, StoreView,
     Synchronous, Upstream,
 };
-use howdah::slots::DesiredSlots;
-use howdah::types::{Lsn, MemberName, Moment, PgState};
+use howdah_core::ha::{Memory, decide};
+use howdah_core::slots::DesiredSlots;
+use howdah_core::types::{Lsn, MemberName, Moment, PgState};
 
 /// Believes that its lease never ends.
 pub(crate) fn endless_lease(obs: &Observation, memory: &Memory) -> Decision {

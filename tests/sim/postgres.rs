@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use howdah::cluster::{Cluster, Waypoint};
-use howdah::ha::observation::{
+use howdah_core::cluster::{Cluster, Waypoint};
+use howdah_core::ha::observation::{
     Control, ControlState, Damage, Directory, Position, Process, Upstream,
 };
-use howdah::types::{Lsn, MemberName, Moment, ReplicationState, SystemId, Timeline};
-use howdah::wal::comparison::Relation;
+use howdah_core::types::{Lsn, MemberName, Moment, ReplicationState, SystemId, Timeline};
+use howdah_core::wal::comparison::Relation;
 
 use crate::world::{Spool, Stall};
 
@@ -292,14 +292,14 @@ impl Pg {
     pub(crate) fn lacks(&self, me: &MemberName, cluster: &Cluster, waypoint: &Waypoint) -> bool {
         // No WAL is recycled here, so every position that was reached has some digest.
         let other = (waypoint.lsn.0 <= self.end).then_some(u32::MAX);
-        let evidence = howdah::ha::WalEvidence {
+        let evidence = howdah_core::ha::WalEvidence {
             timeline: Timeline(self.timeline()),
             reached: Lsn(self.end),
             digest: self.digest(waypoint.timeline, waypoint.lsn).or(other),
             restarted_at: None,
         };
         self.present
-            && howdah::ha::lacks_waypoint(me, cluster, waypoint, evidence)
+            && howdah_core::ha::lacks_waypoint(me, cluster, waypoint, evidence)
             && crate::store::system_id(self.data_version) == waypoint.system_id
     }
 

@@ -1,6 +1,6 @@
 //! The production mode: its settings, what distance costs it, and the planted bugs whose outages and needless failovers its random histories must find.
 
-use howdah::ha::{Decision, Memory, Observation, decide};
+use howdah_core::ha::{Decision, Memory, Observation, decide};
 
 use crate::faults::Fault;
 use crate::faults::production::Lasting;
@@ -36,7 +36,7 @@ fn the_settings_are_those_of_the_production_mode() {
     );
     let (all, defaults) = (
         format!("{settings:#?}"),
-        format!("{:#?}", howdah::ha::observation::Settings::default()),
+        format!("{:#?}", howdah_core::ha::observation::HaSettings::default()),
     );
     let changed = all
         .split_inclusive('\n')

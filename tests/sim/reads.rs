@@ -1,9 +1,8 @@
 //! A leader that has lost the store and then its lease serves reads, but no writes.
 
-use howdah::ha::Memory;
-use howdah::ha::decide;
-use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{JobView, Observation, Position, Synchronous};
+use howdah_core::ha::decision::{Decision, Job, Step, Why};
+use howdah_core::ha::observation::{JobView, Observation, Position, Synchronous};
+use howdah_core::ha::{Memory, decide};
 
 use crate::catalogue::{history, number, ttl};
 use crate::faults::Fault;

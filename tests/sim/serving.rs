@@ -1,6 +1,6 @@
 //! Scenarios and planted faults for members that could not serve as leader.
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use crate::catalogue::{history, number, other, ttl};
 use crate::faults::Fault;
@@ -71,7 +71,11 @@ fn planted_hidden_failure_is_found() {
     // The bug shows only if that member happens to have all WAL.
     assert!((0..10).any(|seed| broken_rule(seed, planted::hides_its_failure) == Some("serving")));
     for seed in 0..3 {
-        assert_eq!(broken_rule(seed, howdah::ha::decide), None, "seed {seed}");
+        assert_eq!(
+            broken_rule(seed, howdah_core::ha::decide),
+            None,
+            "seed {seed}"
+        );
     }
 }
 

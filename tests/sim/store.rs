@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, FailoverRequest, HistoryEntry, Intent, Leader, Schedule, wire};
-use howdah::ha::observation::Synchronous;
-use howdah::types::{Lsn, MemberName, Moment, Revision, SystemId, Timeline, WallTime};
-use member::dcs::{Document, Expect};
+use howdah_core::cluster::{
+    Cluster, FailoverRequest, HistoryEntry, Intent, Leader, Schedule, wire,
+};
+use howdah_core::ha::observation::Synchronous;
+use howdah_core::types::{Lsn, MemberName, Moment, Revision, SystemId, Timeline, WallTime};
+use howdah_member::dcs::{Document, Expect};
 
 /// The settings in the store that change during a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use howdah::ha::observation::SenderSyncState;
+use howdah_core::ha::observation::SenderSyncState;
 
 /// How the listed standbys are chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

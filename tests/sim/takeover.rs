@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use howdah::cluster::WalLink;
-use howdah::ha::Memory;
-use howdah::ha::decide;
-use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{Observation, StoreView, Synchronous};
-use howdah::types::Lsn;
+use howdah_core::cluster::WalLink;
+use howdah_core::ha::decision::{Decision, Job, Step, Why};
+use howdah_core::ha::observation::{Observation, StoreView, Synchronous};
+use howdah_core::ha::{Memory, decide};
+use howdah_core::types::Lsn;
 
 use crate::catalogue::history;
 use crate::faults::{Fault, Pick};

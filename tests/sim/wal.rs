@@ -3,12 +3,12 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
-use howdah::ha::observation::ControlState;
-use howdah::types::history::HistoryEntry;
-use howdah::types::{Lsn, Segment, Timeline};
-use howdah::wal::comparison::{Content, LocalPosition, Relation, judge};
-use howdah::wal::history::{Layout, Lineage};
-use howdah::wal::replayed::Files;
+use howdah_core::ha::observation::ControlState;
+use howdah_core::types::history::HistoryEntry;
+use howdah_core::types::{Lsn, Segment, Timeline};
+use howdah_core::wal::comparison::{Content, LocalPosition, Relation, judge};
+use howdah_core::wal::history::{Layout, Lineage};
+use howdah_core::wal::replayed::Files;
 
 use crate::postgres::Pg;
 

@@ -33,10 +33,10 @@ mod watchdog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use howdah::cluster::{Initialize, Tags};
-use howdah::ha::{Decision, Memory, Observation};
-use howdah::types::{MemberName, Moment};
-use member::dcs::{Document, Expect};
+use howdah_core::cluster::{Initialize, Tags};
+use howdah_core::ha::{Decision, Memory, Observation};
+use howdah_core::types::{MemberName, Moment};
+use howdah_member::dcs::{Document, Expect};
 
 use crate::coverage::Coverage;
 use crate::faults::{Fault, Plan};
@@ -44,6 +44,10 @@ use crate::invariants::{self, Promise, Violation};
 use crate::postgres::Pg;
 use crate::rng::Rng;
 use crate::store::{Dynamic, Store};
+use network::Network;
+use room::Room;
+use scheduler::{Program, Scheduler};
+use variety::Backups;
 
 pub(crate) use custody::{Archive, Condition, Spool};
 pub(crate) use disk::Unreadable;
@@ -51,13 +55,9 @@ pub(crate) use instance::Command;
 pub(crate) use listed::Disk;
 pub(crate) use logical::Consumed;
 pub(crate) use malfunction::Stall;
-use network::Network;
 pub(crate) use node::Node;
 pub(crate) use production::Port;
-use room::Room;
-use scheduler::{Program, Scheduler};
 pub(crate) use slots::SlotFault;
-use variety::Backups;
 pub(crate) use watchdog::Watchdog;
 
 /// A core under test: the real one, or one with a planted fault.
@@ -268,7 +268,7 @@ impl World {
         allowed.fast = Rng::new(seed ^ (10 * STREAM)).per_mille(800);
         let has_lease = Rng::new(seed ^ (13 * STREAM)).per_mille(500);
         allowed.silence_failover_timeout =
-            has_lease.then_some(howdah::lease::MIN_SILENCE_FAILOVER_TIMEOUT);
+            has_lease.then_some(howdah_core::lease::MIN_SILENCE_FAILOVER_TIMEOUT);
         let mut chance = Rng::new(seed ^ (6 * STREAM));
         if chance.per_mille(300) {
             // With a timeout of zero, a crashed primary gives up the leader key at once.
@@ -391,7 +391,7 @@ impl World {
             room: Room::default(),
             coverage: Coverage::default(),
             opened: BTreeSet::new(),
-            core: howdah::ha::decide,
+            core: howdah_core::ha::decide,
         };
         world.store.dynamic = dynamic;
         world.soon(TICK, World::tick);

@@ -30,6 +30,7 @@ use howdah_core::ha::ledger::{Holder, Limit};
 use howdah_core::ha::observation::JobView;
 use howdah_core::ha::{Decision, Memory, Step, Why, decide, explain, passed_over, track_tenure};
 use howdah_core::types::Lsn;
+
 use picture::Picture;
 
 fn folder() -> PathBuf {

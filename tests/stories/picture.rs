@@ -18,8 +18,8 @@ use howdah_core::cluster::{
 use howdah_core::ha::decision::{Data, Write};
 use howdah_core::ha::observation::{
     Acknowledged, Connection, Control, ControlState, Death, Directory, Divergence, FailsafeView,
-    Heard, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer, Position, Process,
-    Promise, ReceiveStop, Received, Replication, Request, SenderSyncState, Settings, Silence,
+    HaSettings, Heard, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer, Position,
+    Process, Promise, ReceiveStop, Received, Replication, Request, SenderSyncState, Silence,
     StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
 };
 use howdah_core::ha::{Decision, Memory, Step, decide, lease_term};
@@ -148,13 +148,13 @@ impl Picture {
             me: name("a"),
             now: Moment(Duration::from_secs(100)),
             wall: WallTime(100_000),
-            settings: Settings {
+            settings: HaSettings {
                 tunables: Tunables {
                     maximum_lag_on_failover: 1000,
                     ..Tunables::default()
                 },
                 may_rewind: true,
-                ..Settings::default()
+                ..HaSettings::default()
             },
             tags: Tags::default(),
             store: StoreView::Fresh(Arc::new(cluster.clone())),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use howdah::config::variables::{self, PARAMETER_PREFIX};
+use howdah_config::variables::{self, PARAMETER_PREFIX};
 
 use crate::texts;
 
@@ -246,7 +246,7 @@ fn every_metric_is_described() {
     for file in [
         "src/api/metrics.rs",
         "src/api/metrics/readings.rs",
-        "src/clients/router/counters.rs",
+        "src/router/counters.rs",
     ] {
         let source = texts(file).remove(0).1;
         let names: Vec<&str> = (source.split('"'))

@@ -161,7 +161,7 @@ fn the_top_level_is_small() {
 fn clocks_and_environment_have_one_reader() {
     let rules: [(&[&str], &[&str]); 2] = [
         (
-            &["src/member/clock.rs"],
+            &["src/support/clock.rs"],
             &[
                 "SystemTime::now",
                 "Instant::now",
@@ -207,7 +207,7 @@ fn programs_inherit_what_one_place_decides() {
         // This starts the members of a test cluster, which need their variables.
         "src/commands/test_cluster/process.rs",
         // Commands that a user runs keep the user's environment: an editor, a pager, a server's version query and Patroni's helpers.
-        "src/commands/ctl/dynamic.rs",
+        "src/ctl/dynamic.rs",
         "src/config/sample.rs",
         "src/commands/helpers/wale.rs",
     ];
@@ -235,7 +235,7 @@ fn data_is_deleted_in_one_place() {
         // Dumps that have been imported.
         ("src/moving/import.rs", 1),
         // PgBouncer's configuration.
-        ("src/clients/pooler/files.rs", 1),
+        ("src/router/pooler/files.rs", 1),
         // The file layer, which offers it to `directory::remove`.
         ("src/postgres/directory/disk.rs", 1),
         // A logical slot that a new copy replaces.

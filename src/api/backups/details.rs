@@ -1,11 +1,11 @@
 //! Keeps what programs have printed out of the documents that anyone may read, because it can hold rows and credentials.
 
 use axum::http::request::Parts;
+use howdah_support::causes::{self, WITHHELD};
 use serde_json::Value;
 
 use crate::Api;
 use crate::health::Query;
-use crate::support::causes::{self, WITHHELD};
 
 /// The failures of work that evaluates users' objects. Any part of PostgreSQL's message for them may be a value from a table.
 const PRIVATE_FAILURES: [&str; 3] = ["/extraction/failed", "/reindex/failed", "/upgrade/failed"];
@@ -42,10 +42,10 @@ impl Api {
 
 #[cfg(test)]
 mod tests {
+    use howdah_support::causes::PRINTED;
     use serde_json::json;
 
     use super::*;
-    use crate::support::causes::PRINTED;
 
     #[test]
     fn an_open_document_says_what_has_failed_and_no_more() {

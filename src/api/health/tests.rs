@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::cluster::{Cluster, Leader};
+use howdah_core::types::{PgVersion, ReplicationState, Revision, Timeline};
+use howdah_view::node::{PgTimestamp, PostgresStatus, Snapshot};
+
 use super::*;
-use crate::cluster::{Cluster, Leader};
-use crate::types::{PgVersion, ReplicationState, Revision, Timeline};
-use crate::view::node::{PgTimestamp, PostgresStatus, Snapshot};
 
 const NOW: Moment = Moment(Duration::from_secs(1000));
 

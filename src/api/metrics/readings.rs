@@ -1,8 +1,8 @@
-//! The metrics of the member's [readings](crate::view::readings).
+//! The metrics of the member's [readings](howdah_view::readings).
 
 use std::fmt::{Display, Write as _};
 
-use crate::view::readings::{Readings, Usage, Volume};
+use howdah_view::readings::{Readings, Usage, Volume};
 
 use super::{Page, escape};
 

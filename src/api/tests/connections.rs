@@ -4,9 +4,9 @@ use super::*;
 
 #[tokio::test]
 async fn idle_and_slow_callers_do_not_starve_health_checks() {
-    let server = server(Settings {
+    let server = server(ApiSettings {
         max_connections: 20,
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     let mut idle = Vec::new();
@@ -72,7 +72,7 @@ async fn next_answer(stream: &mut TcpStream) -> (String, String) {
 
 #[tokio::test]
 async fn a_connection_carries_requests_until_the_client_or_an_error_ends_it() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     for (request, status) in [
         ("GET /primary HTTP/1.1\r\nHost: x\r\n\r\n", "200"),
@@ -105,7 +105,7 @@ async fn a_connection_carries_requests_until_the_client_or_an_error_ends_it() {
 
 #[tokio::test]
 async fn http_1_0_is_closed_unless_it_asks_otherwise() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let closed = server.raw("OPTIONS / HTTP/1.0\r\n\r\n").await;
     assert!(closed.starts_with("HTTP/1.0 200 OK\r\n"), "{closed}");
     let mut stream = TcpStream::connect(server.address).await.unwrap();
@@ -125,9 +125,9 @@ async fn http_1_0_is_closed_unless_it_asks_otherwise() {
 /// Clients of all kinds hold connections that they do not need, far more than the limit allows.
 #[tokio::test]
 async fn a_crowd_of_connections_neither_delays_health_checks_nor_ends_busy_ones() {
-    let server = server(Settings {
+    let server = server(ApiSettings {
         max_connections: 64,
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     let mut busy = TcpStream::connect(server.address).await.unwrap();
@@ -162,9 +162,9 @@ async fn a_crowd_of_connections_neither_delays_health_checks_nor_ends_busy_ones(
 /// All connections arrive before the first one is accepted.
 #[tokio::test]
 async fn in_a_burst_of_silent_connections_the_one_that_asks_is_answered() {
-    let server = server(Settings {
+    let server = server(ApiSettings {
         max_connections: 64,
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     let connect = || std::net::TcpStream::connect(server.address).unwrap();
@@ -190,10 +190,10 @@ async fn crowd(server: &Server, request: &str, count: usize) -> Vec<TcpStream> {
     crowd
 }
 
-fn small() -> Settings {
-    Settings {
+fn small() -> ApiSettings {
+    ApiSettings {
         max_connections: 64,
-        ..Settings::default()
+        ..ApiSettings::default()
     }
 }
 
@@ -203,8 +203,8 @@ const WAITS: &str = "GET /cluster HTTP/1.1\r\nHost: x\r\n\r\n";
 async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_members() {
     let mut server = server_with(small(), FixedStore::that(Answers::Never)).await;
     let url = format!("http://{}/patroni", server.address);
-    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
-    let mut listening = peers::persistent::MonitoredPeer::new(client, &url);
+    let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
+    let mut listening = howdah_peers::persistent::MonitoredPeer::new(client, &url);
     assert!(listening.answers().await && listening.beats().await);
     let mut crowd = crowd(&server, WAITS, 200).await;
     for path in ["/primary", "/patroni", "/metrics"] {
@@ -217,7 +217,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
             Some(Command::FailsafePing { ping, reply }) => {
                 assert_eq!(ping.ttl, Some(Duration::from_secs(120)));
                 reply
-                    .send(crate::view::node::FailsafeOutcome::Accepted(None))
+                    .send(howdah_view::node::FailsafeOutcome::Accepted(None))
                     .unwrap();
             }
             command => panic!("{command:?}"),
@@ -225,7 +225,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
     };
     let address = server.address;
     let asking = tokio::spawn(async move {
-        let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+        let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
         let url = format!("http://{address}/patroni");
         let limit = Duration::from_secs(10);
         let call = client.call(Method::POST, &url, "failsafe", Some(ping), limit);
@@ -247,7 +247,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
 
 #[tokio::test]
 async fn a_request_ends_with_its_client() {
-    let server = server_with(Settings::default(), FixedStore::that(Answers::Never)).await;
+    let server = server_with(ApiSettings::default(), FixedStore::that(Answers::Never)).await;
     let asking = server.store.asking.clone();
     let asks = |count: usize| {
         let asking = &asking;
@@ -279,7 +279,7 @@ async fn streams_of_strangers_leave_routers_their_news() {
     let listens = "GET /router HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\n\r\n";
     let mut crowd = crowd(&server, listens, 300).await;
     let url = format!("http://{}", server.address);
-    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+    let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
     let mut events = client.events(&url, "router").await.unwrap();
     let event = tokio::time::timeout(Duration::from_secs(10), events.next());
     assert!(event.await.unwrap().is_some());
@@ -289,9 +289,9 @@ async fn streams_of_strangers_leave_routers_their_news() {
 
 #[tokio::test]
 async fn whoever_waits_too_long_is_told_so_unless_it_is_a_long_call() {
-    let settings = Settings {
+    let settings = ApiSettings {
         time_limit: Duration::from_millis(200),
-        ..Settings::default()
+        ..ApiSettings::default()
     };
     let mut server = server_with(settings, FixedStore::that(Answers::Never)).await;
     let (status, body) = server.ask("GET", "/cluster", None).await;
@@ -301,7 +301,7 @@ async fn whoever_waits_too_long_is_told_so_unless_it_is_a_long_call() {
     );
     let address = server.address;
     let restart = tokio::spawn(async move {
-        let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+        let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
         let url = format!("http://{address}/patroni");
         let limit = Duration::from_secs(15);
         client
@@ -322,12 +322,12 @@ async fn whoever_waits_too_long_is_told_so_unless_it_is_a_long_call() {
 /// The checks before these operations take minutes in a large database.
 #[tokio::test]
 async fn upgrades_restores_and_reindexing_are_long_calls() {
-    use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome};
-    use crate::view::upgrade::{UpgradeRequest, Upgrades};
+    use howdah_view::backups::report::{BackupRequest, Backups, Report, RequestOutcome};
+    use howdah_view::upgrade::{UpgradeRequest, Upgrades};
 
-    let settings = Settings {
+    let settings = ApiSettings {
         time_limit: Duration::from_millis(200),
-        ..Settings::default()
+        ..ApiSettings::default()
     };
     let server = server_with(settings, FixedStore::that(Answers::Never)).await;
     let (to_upgrades, mut upgrades) = mpsc::channel(1);
@@ -404,20 +404,20 @@ async fn slow_clients_get_the_configured_timeouts() {
     std::fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
     let with = async |variables: &[(&str, &str)]| {
         let variables = [variables, &[("PATRONI_SCOPE", "demo")]].concat();
-        let environment = crate::config::FakeEnvironment::new(&variables);
-        let loaded = crate::config::Config::load(None, &environment).unwrap();
+        let environment = howdah_config::FakeEnvironment::new(&variables);
+        let loaded = howdah_config::Config::load(None, &environment).unwrap();
         let about_timeouts = |warning: &String| warning.to_lowercase().contains("timeout");
         assert!(
             !loaded.warnings.iter().any(about_timeouts),
             "{:?}",
             loaded.warnings
         );
-        let configured = Settings::from_config(&loaded.config);
-        server(Settings {
+        let configured = ApiSettings::from_config(&loaded.config);
+        server(ApiSettings {
             tls: configured.tls,
             handshake_timeout: configured.handshake_timeout,
             request_timeout: configured.request_timeout,
-            ..Settings::default()
+            ..ApiSettings::default()
         })
         .await
     };
@@ -459,8 +459,8 @@ async fn routers_have_a_budget_of_their_own() {
         routers.push(stream);
     }
     let url = format!("http://{}/patroni", server.address);
-    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
-    let mut listening = peers::persistent::MonitoredPeer::new(client, &url);
+    let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
+    let mut listening = howdah_peers::persistent::MonitoredPeer::new(client, &url);
     assert!(listening.answers().await && listening.beats().await);
     let mut rest = Vec::new();
     let ended = tokio::time::timeout(

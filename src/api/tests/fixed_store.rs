@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use howdah_core::cluster::{Cluster, ConfigDocument, Leader, Member};
+use howdah_core::types::Revision;
+use howdah_member::dcs::{Dcs, DcsError, Document, Expect, Freshness, Lease, Refusal, Write};
+use howdah_stores::Backend;
 use tokio::sync::watch;
-
-use crate::cluster::{Cluster, ConfigDocument, Leader, Member};
-use crate::stores::{DcsError, Document, Expect, Freshness, Lease, Refusal, Write};
-use crate::types::Revision;
 
 /// What a store does when it is asked.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl FixedStore {
 }
 
 #[async_trait::async_trait]
-impl crate::stores::Dcs for FixedStore {
+impl Dcs for FixedStore {
     fn store(&self) -> &'static str {
         "fixed"
     }
@@ -147,12 +147,12 @@ impl crate::stores::Dcs for FixedStore {
         let revision = Revision(current.map_or(1, |revision| revision.0 + 1));
         match document {
             Document::Config => {
-                cluster.config = crate::cluster::wire::parse_config(value)
+                cluster.config = howdah_core::cluster::wire::parse_config(value)
                     .map(|data| ConfigDocument { data, revision });
                 cluster.config_revision = Some(revision);
             }
             Document::Failover => {
-                cluster.failover = crate::cluster::wire::parse_failover(value, revision);
+                cluster.failover = howdah_core::cluster::wire::parse_failover(value, revision);
                 cluster.failover_revision = Some(revision);
             }
             _ => {}
@@ -171,4 +171,4 @@ impl crate::stores::Dcs for FixedStore {
     fn set_timings(&self, _: Duration, _: Duration) {}
 }
 
-impl crate::stores::Backend for FixedStore {}
+impl Backend for FixedStore {}

@@ -4,10 +4,10 @@ use super::*;
 
 #[tokio::test]
 async fn the_port_is_left_for_another_address_of_its_own_and_a_taken_one_is_tried_again() {
-    let mut server = server(Settings::default()).await;
+    let mut server = server(ApiSettings::default()).await;
     let port = server.address.port();
     let listen = |server: &Server, listen: String| {
-        let settings = Settings {
+        let settings = ApiSettings {
             listen,
             ..(**server.settings.borrow()).clone()
         };
@@ -118,22 +118,22 @@ async fn tls_with_client_certificates_and_reload() {
             "{refused}"
         );
     }
-    let server = server(Settings {
+    let server = server(ApiSettings {
         tls: Some(tls),
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     let url = format!("https://localhost:{}/patroni", server.address.port());
-    let call = |settings: peers::ClientSettings, method: Method, endpoint: &'static str| {
+    let call = |settings: howdah_peers::ClientSettings, method: Method, endpoint: &'static str| {
         let url = url.clone();
         async move {
-            peers::Client::new(&settings)
+            howdah_peers::Client::new(&settings)
                 .unwrap()
                 .call(method, &url, endpoint, None, Duration::from_secs(10))
                 .await
         }
     };
-    let lenient = peers::ClientSettings::default();
+    let lenient = howdah_peers::ClientSettings::default();
     assert_eq!(
         call(lenient.clone(), Method::GET, "primary")
             .await
@@ -146,13 +146,13 @@ async fn tls_with_client_certificates_and_reload() {
         (refused.status, refused.body.as_str()),
         (403, "client certificate required")
     );
-    let full = peers::ClientSettings {
+    let full = howdah_peers::ClientSettings {
         cacert: Some(path("server.crt")),
         certfile: Some(path("client.crt")),
         keyfile: Some(path("client.key")),
         keyfile_password: Some("client's".into()),
-        verify: peers::Verify::Full,
-        ..peers::ClientSettings::default()
+        verify: howdah_peers::Verify::Full,
+        ..howdah_peers::ClientSettings::default()
     };
     assert_eq!(
         call(full.clone(), Method::POST, "sigterm")
@@ -171,17 +171,17 @@ async fn tls_with_client_certificates_and_reload() {
     };
     let reloaded = tokio::time::timeout(Duration::from_secs(10), renewed).await;
     assert!(reloaded.is_ok(), "the renewed certificate is never served");
-    let stranger = peers::ClientSettings {
+    let stranger = howdah_peers::ClientSettings {
         cacert: Some(path("client.crt")),
         ..full.clone()
     };
     assert!(matches!(
         call(stranger, Method::GET, "primary").await,
-        Err(peers::CallError::NotSent(_))
+        Err(howdah_peers::CallError::NotSent(_))
     ));
 
     // With `Required`, health checks need the certificate too.
-    let lenient = peers::ClientSettings::default();
+    let lenient = howdah_peers::ClientSettings::default();
     assert_eq!(
         call(lenient.clone(), Method::GET, "primary")
             .await
@@ -218,7 +218,7 @@ async fn one_self_signed_certificate_is_enough_for_servers_and_clients() {
     let file = folder.path().join("patroni.pem");
     std::fs::write(&file, certificate.pem() + &key.serialize_pem()).unwrap();
     let file = file.to_str().unwrap().to_owned();
-    let server = server(Settings {
+    let server = server(ApiSettings {
         tls: Some(TlsSettings {
             certfile: file.clone(),
             keyfile: None,
@@ -228,18 +228,18 @@ async fn one_self_signed_certificate_is_enough_for_servers_and_clients() {
             allow_plain: false,
             verify_client: VerifyClient::Required,
         }),
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     let url = format!("https://localhost:{}/patroni", server.address.port());
-    for verify in [peers::Verify::Full, peers::Verify::Chain] {
-        let settings = peers::ClientSettings {
+    for verify in [howdah_peers::Verify::Full, howdah_peers::Verify::Chain] {
+        let settings = howdah_peers::ClientSettings {
             cacert: Some(file.clone()),
             certfile: Some(file.clone()),
             verify,
-            ..peers::ClientSettings::default()
+            ..howdah_peers::ClientSettings::default()
         };
-        let client = peers::Client::new(&settings).unwrap();
+        let client = howdah_peers::Client::new(&settings).unwrap();
         let call = client.call(Method::GET, &url, "primary", None, Duration::from_secs(10));
         assert_eq!(call.await.unwrap().status, 200, "{verify:?}");
     }

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn a_lost_race_leaves_the_configuration_as_it_was() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let cluster = Arc::new(example());
     server.publish(|view| {
         view.snapshot = Some(Snapshot {
@@ -22,7 +22,7 @@ async fn a_lost_race_leaves_the_configuration_as_it_was() {
 
 #[tokio::test]
 async fn configuration_is_written_with_compare_and_set() {
-    let mut server = server(Settings::default()).await;
+    let mut server = server(ApiSettings::default()).await;
     let (status, body) = server
         .ask(
             "PATCH",
@@ -66,7 +66,7 @@ async fn configuration_is_written_with_compare_and_set() {
 
 #[tokio::test]
 async fn what_is_in_force_can_be_changed_when_the_store_has_lost_it() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     let lose = || {
         let mut cluster = server.store.cluster.lock().unwrap();
         (cluster.config, cluster.config_revision) = (None, None);
@@ -102,7 +102,7 @@ async fn what_is_in_force_can_be_changed_when_the_store_has_lost_it() {
 
 #[tokio::test]
 async fn switchover_refusals() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     for (path, body, status, text) in [
         (
             "/failover",
@@ -188,16 +188,16 @@ async fn switchover_refusals() {
 
 /// A cluster whose other member answers as a good candidate.
 async fn with_candidate() -> (Server, Server) {
-    let candidate = server(Settings::default()).await;
+    let candidate = server(ApiSettings::default()).await;
     candidate.publish(|view| {
         view.name = name("b");
-        view.state = crate::types::PgState::Running;
-        view.postgres = Some(crate::view::node::PostgresStatus {
-            server_version: crate::types::PgVersion(170_002),
-            postmaster_start_time: crate::view::node::PgTimestamp(0),
+        view.state = howdah_core::types::PgState::Running;
+        view.postgres = Some(howdah_view::node::PostgresStatus {
+            server_version: howdah_core::types::PgVersion(170_002),
+            postmaster_start_time: howdah_view::node::PgTimestamp(0),
             timeline: None,
-            xlog: crate::view::node::Xlog::Primary {
-                location: crate::types::Lsn(1),
+            xlog: howdah_view::node::Xlog::Primary {
+                location: howdah_core::types::Lsn(1),
             },
             replication_state: None,
             replication: Vec::new(),
@@ -210,7 +210,7 @@ async fn with_candidate() -> (Server, Server) {
         member("b", &format!("http://{}/patroni", candidate.address)),
     );
     (
-        server_with(Settings::default(), FixedStore::new(cluster)).await,
+        server_with(ApiSettings::default(), FixedStore::new(cluster)).await,
         candidate,
     )
 }
@@ -221,7 +221,7 @@ async fn a_switchover_is_answered_when_the_snapshot_shows_it() {
     let address = server.address;
     let request = r#"{"leader": "a"}"#;
     let call = tokio::spawn(async move {
-        let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+        let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
         client
             .call(
                 Method::POST,
@@ -275,7 +275,7 @@ async fn a_cleared_request_means_failed() {
         std::future::pending::<()>().await;
     };
     let url = format!("http://{}/patroni", server.address);
-    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+    let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
     let call = client.call(
         Method::POST,
         &url,
@@ -295,7 +295,7 @@ async fn a_cleared_request_means_failed() {
 
 #[tokio::test]
 async fn restart_goes_through_the_agent() {
-    let mut server = server(Settings::default()).await;
+    let mut server = server(ApiSettings::default()).await;
     let answering = async {
         while let Some(command) = server.commands.recv().await {
             match command {
@@ -318,7 +318,7 @@ async fn restart_goes_through_the_agent() {
         }
     };
     let url = format!("http://{}/patroni", server.address);
-    let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
+    let client = howdah_peers::Client::new(&howdah_peers::ClientSettings::default()).unwrap();
     let asking = async {
         for (method, body, status, text) in [
             (
@@ -350,9 +350,9 @@ async fn restart_goes_through_the_agent() {
 
 #[test]
 fn versions_of_postgres() {
-    use crate::types::PgVersion;
+    use howdah_core::types::PgVersion;
     let parse = |text: &str| {
-        crate::view::restart::parse_version(&Value::from(text)).map(|(_, number)| number)
+        howdah_view::restart::parse_version(&Value::from(text)).map(|(_, number)| number)
     };
     assert_eq!(parse("17.2"), Ok(PgVersion(170_002)));
     assert_eq!(parse("9.6.24"), Ok(PgVersion(90_624)));

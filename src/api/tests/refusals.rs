@@ -1,7 +1,8 @@
 //! Requests that are refused for their caller or for their form.
 
+use howdah_config::BasicAuth;
+
 use super::*;
-use crate::config::BasicAuth;
 
 #[tokio::test]
 async fn guards_come_first_and_in_order() {
@@ -9,9 +10,9 @@ async fn guards_come_first_and_in_order() {
         username: "u".into(),
         password: Secret::new("p"),
     };
-    let server = server(Settings {
+    let server = server(ApiSettings {
         authentication: Some(credentials),
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     assert_eq!(
@@ -77,7 +78,7 @@ async fn guards_come_first_and_in_order() {
 
 #[tokio::test]
 async fn malformed_bodies() {
-    let mut server = server(Settings::default()).await;
+    let mut server = server(ApiSettings::default()).await;
     for (body, want) in [
         (None, 411),
         (Some("{"), 400),
@@ -141,10 +142,10 @@ async fn malformed_bodies() {
 #[tokio::test]
 async fn ipv4_callers_of_a_dual_stack_socket_are_on_an_ipv4_allowlist() {
     for (network, status) in [("127.0.0.0/8", 202), ("10.0.0.0/8", 403)] {
-        let server = server(Settings {
+        let server = server(ApiSettings {
             listen: "*:0".into(),
             allowlist: vec![network.into()],
-            ..Settings::default()
+            ..ApiSettings::default()
         })
         .await;
         assert_eq!(
@@ -157,7 +158,7 @@ async fn ipv4_callers_of_a_dual_stack_socket_are_on_an_ipv4_allowlist() {
 
 #[tokio::test]
 async fn names_that_are_no_text_are_refused_and_flags_are_honoured() {
-    let mut server = server(Settings::default()).await;
+    let mut server = server(ApiSettings::default()).await;
     for (path, body) in [
         ("/switchover", r#"{"leader": "a", "candidate": 5}"#),
         ("/switchover", r#"{"leader": "a", "member": ["b"]}"#),
@@ -196,7 +197,7 @@ async fn names_that_are_no_text_are_refused_and_flags_are_honoured() {
 
 #[tokio::test]
 async fn a_page_of_somebody_else_can_not_act_through_a_browser() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     for (headers, status) in [
         ("", 202),
         ("Origin: http://node:8008\r\n", 202),
@@ -220,21 +221,21 @@ async fn a_page_of_somebody_else_can_not_act_through_a_browser() {
 
 #[tokio::test]
 async fn the_page_acts_for_those_who_are_known_only() {
-    let stranger = server(Settings::default()).await;
+    let stranger = server(ApiSettings::default()).await;
     let (status, answer) = stranger.ask("POST", "/ui", None).await;
     assert!(
         status == 403 && answer.contains("restapi.authentication"),
         "{answer}"
     );
-    let mut other = server(Settings::default()).await;
+    let mut other = server(ApiSettings::default()).await;
     other.publish(|view| view.name = name("b"));
     let credentials = BasicAuth {
         username: "u".into(),
         password: Secret::new("p"),
     };
-    let mine = server(Settings {
+    let mine = server(ApiSettings {
         authentication: Some(credentials),
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     let url = format!("http://{}/patroni", other.address);
@@ -266,9 +267,9 @@ async fn the_page_acts_for_those_who_are_known_only() {
 
 #[tokio::test]
 async fn workers_are_members_to_their_coordinator() {
-    let server = server(Settings {
+    let server = server(ApiSettings {
         allowlist_include_members: true,
-        ..Settings::default()
+        ..ApiSettings::default()
     })
     .await;
     let mut worker = Cluster::default();
@@ -285,7 +286,7 @@ async fn workers_are_members_to_their_coordinator() {
 
 #[tokio::test]
 async fn a_lease_is_extended_only_by_the_process_that_was_asked() {
-    let server = server(Settings::default()).await;
+    let server = server(ApiSettings::default()).await;
     server.publish(|view| view.instance = "mine".to_owned());
     let ask = async |body: &str| server.ask("POST", "/lease", Some(body)).await;
     let request = r#"{"instance": "mine", "edition": 3}"#;

@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::types::SystemId;
+use howdah_postgres::Settings;
+use howdah_postgres::process::priority;
+use howdah_view::backups::inventory::InfoError;
 use serde::de::IgnoredAny;
 
 use super::{ProgramError, WRITE_COMMAND_TIMEOUT, connect, list, run, selection};
-use crate::inventory::InfoError;
 use crate::options::Address;
-use crate::postgres::Settings;
-use crate::postgres::process::priority;
-use crate::types::SystemId;
 
 const FOLDER: &str = "howdah-left-out";
 

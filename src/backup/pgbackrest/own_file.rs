@@ -5,14 +5,15 @@
 
 use std::fs;
 
+use howdah_postgres::process::binaries;
+use howdah_support::threads::spawn_blocking_with;
+use howdah_view::backups::inventory::DECRYPTION_ERRORS;
+
 use super::{
     ProgramError, READ_COMMAND_TIMEOUT, checked, not_run, place, quick, run, selection,
     with_niceness, within,
 };
-use crate::inventory::DECRYPTION_ERRORS;
 use crate::options::Address;
-use crate::postgres::process::binaries;
-use crate::support::threads::spawn_blocking_with;
 
 /// An owner that is slow to answer a claim loses its stanza, so a busy server must not delay these commands.
 const NICENESS: &str = "0";

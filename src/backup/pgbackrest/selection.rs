@@ -6,15 +6,15 @@ use std::fs;
 use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use howdah_config::env::inherited;
+use howdah_postgres::process::binaries::ChildKind;
+use howdah_postgres::wal::if_present;
+use howdah_support::threads::spawn_blocking_with;
 use tokio::process::Command;
 
 use super::{ProgramError, given, not_run, with_niceness};
-use crate::config::env::inherited;
 use crate::gate;
 use crate::options::{Address, PROGRAM};
-use crate::postgres::process::binaries::ChildKind;
-use crate::postgres::wal::if_present;
-use crate::support::threads::spawn_blocking_with;
 
 /// The repositories that get no WAL.
 #[derive(Debug, Clone, Default)]

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use howdah_view::backups::inventory::InfoError;
 use serde::Deserialize;
 
 use super::{ProgramError, WRITE_COMMAND_TIMEOUT, command, list, run};
-use crate::inventory::InfoError;
 use crate::options::Address;
 
 /// pgBackRest's message about such a stanza.

@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_core::types::{Lsn, PgVersion};
+use howdah_postgres::wal::archive;
+use howdah_postgres::wal::commits::{Commit, Reader};
+use howdah_postgres::wal::content::LocalWal;
+use howdah_postgres::{Settings, directory};
 use tokio::task::spawn_blocking;
 
 use crate::options::{Address, WorkDirectory};
-use crate::postgres::wal::archive;
-use crate::postgres::wal::commits::{Commit, Reader};
-use crate::postgres::wal::content::LocalWal;
-use crate::postgres::{Settings, directory};
-use crate::types::{Lsn, PgVersion};
 
 /// How long the archive may take to supply one segment.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::cluster::Unarchived;
-use crate::postgres::wal::content::LocalWal;
-use crate::types::{Lsn, Segment, WallTime};
-
-use crate::inventory::{BackupInfo, Part};
-use crate::timelines::{Cause, Gap, Incarnation};
+use howdah_core::cluster::Unarchived;
+use howdah_core::types::{Lsn, Segment, WallTime};
+use howdah_postgres::wal::content::LocalWal;
+use howdah_view::backups::inventory::{BackupInfo, Part};
+use howdah_view::backups::timelines::{Cause, Gap, Incarnation};
 
 /// The whole segments of an archive by name, each with the time of its arrival.
 pub(crate) type Segments = BTreeMap<String, WallTime>;
@@ -22,7 +21,7 @@ pub(crate) fn wal_of(part: &Part, incarnation: &Incarnation, directory: PathBuf)
 /// The gaps in an incarnation after its first backup, oldest first. `unarchived` is what the primary had published before `segments` were listed, if it
 /// writes to this incarnation. Without it, WAL that is missing at the very end cannot be noticed.
 #[must_use]
-pub fn find(
+pub(crate) fn find(
     part: &Part,
     incarnation: &Incarnation,
     segments: &Segments,
@@ -119,10 +118,11 @@ pub(crate) fn expired_end(part: &Part, incarnation: &Incarnation) -> Option<Gap>
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::types::history::parse_history;
+    use howdah_core::types::{MemberName, Timeline};
+    use howdah_view::backups::timelines::Tree;
+
     use super::*;
-    use crate::timelines::Tree;
-    use crate::types::history::parse_history;
-    use crate::types::{MemberName, Timeline};
 
     const SEGMENT: u64 = 16 << 20;
 
@@ -202,7 +202,7 @@ mod tests {
         let mut part = with_segments(vec![made(3, 0)], &[], None);
         let names = ["000000010000000000000003", "000000010000000000000004"];
         let taken = names[1].parse().unwrap();
-        part.incarnations[0].bar(&[crate::stanza::branch::Foreign {
+        part.incarnations[0].bar(&[howdah_core::stanza::branch::Foreign {
             first: taken,
             last: taken,
             reviewed: None,

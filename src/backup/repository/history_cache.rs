@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::stanza::succession::LastCommit;
-use crate::types::history::HistoryEntry;
-use crate::types::{Moment, Segment, Timeline, WallTime};
+use howdah_core::cluster::Unarchived;
+use howdah_core::stanza::succession::LastCommit;
+use howdah_core::types::history::HistoryEntry;
+use howdah_core::types::{Moment, Segment, Timeline, WallTime};
 
 /// After this time a file is read again: it may have become unreadable.
 const CACHE_TTL: Duration = Duration::from_secs(600);
@@ -16,7 +17,7 @@ pub(crate) type File<'a> = (u32, &'a str, Timeline);
 
 /// The cached contents of history files.
 #[derive(Debug, Default)]
-pub struct Histories {
+pub(crate) struct Histories {
     files: BTreeMap<(u32, String, Timeline), CacheEntry>,
     /// By repository and archive directory, each with the end of its validity.
     listings: BTreeMap<(u32, String), (Listing, Moment)>,
@@ -31,7 +32,7 @@ pub struct Histories {
 pub(crate) struct Listing {
     pub segments: std::sync::Arc<super::gaps::Segments>,
     /// What the primary had published before they were listed.
-    pub unarchived: Option<crate::cluster::Unarchived>,
+    pub unarchived: Option<Unarchived>,
 }
 
 /// A listing that is quicker than this is never cached.
@@ -47,7 +48,7 @@ struct CacheEntry {
 
 impl Histories {
     /// The cached contents of this file, or `None` if it has to be read.
-    pub fn get(
+    pub(crate) fn get(
         &self,
         (repository, archive, timeline): File,
         came: Option<WallTime>,
@@ -60,7 +61,7 @@ impl Histories {
     }
 
     /// The last commits of the segments that have been read. Those that could not be read are tried again.
-    pub fn commits(
+    pub(crate) fn commits(
         &mut self,
         (repository, archive): (u32, &str),
     ) -> &mut BTreeMap<Segment, LastCommit> {
@@ -98,7 +99,7 @@ impl Histories {
     }
 
     /// Caches the contents of a file that was just read.
-    pub fn put(
+    pub(crate) fn put(
         &mut self,
         (repository, archive, timeline): File,
         came: Option<WallTime>,
@@ -117,8 +118,9 @@ impl Histories {
 
 #[cfg(test)]
 mod tests {
+    use howdah_support::clock;
+
     use super::*;
-    use crate::clock;
 
     #[test]
     fn a_history_is_read_again_when_another_one_came_or_time_has_passed() {

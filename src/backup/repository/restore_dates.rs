@@ -3,11 +3,12 @@
 //! The history file, the first commit and the first backup each come after that moment, and the earliest counts. The file's time alone will not do,
 //! because a copy of the repository has the time of the copying.
 
+use howdah_core::types::{Timeline, WallTime};
+use howdah_view::backups::inventory::Part;
+use howdah_view::backups::timelines::{Incarnation, after};
+
 use super::history_cache::Histories;
 use super::wal_archive::WalArchive;
-use crate::inventory::Part;
-use crate::timelines::{Incarnation, after};
-use crate::types::{Timeline, WallTime};
 
 /// How many segments of the new timeline are searched. The first has only the scratch server's commits.
 const SEARCHED_SEGMENTS: usize = 4;

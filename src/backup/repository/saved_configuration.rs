@@ -3,11 +3,11 @@
 //! A short one is the backup's annotation. A long one is a file in the WAL archive, because pgBackRest keeps all annotations in one file, limits
 //! the length of its lines, and takes them as arguments. The annotation then has the file's hash.
 
+use howdah_view::backups::inventory::{BackupInfo, CONFIGURATION_ANNOTATION, Inventory, Part};
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
 use crate::configuration;
-use crate::inventory::{BackupInfo, CONFIGURATION_ANNOTATION, Inventory, Part};
 use crate::options::Address;
 use crate::pgbackrest::{self, OwnFile, ProgramError};
 

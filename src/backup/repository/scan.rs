@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::cluster::Unarchived;
+use howdah_core::stanza::StanzaRecord;
+use howdah_core::types::{SystemId, Timeline};
+use howdah_support::clock;
+use howdah_view::backups::inventory::{Inventory, Part, Repository};
+use howdah_view::backups::timelines::Incarnation;
+
 use super::history_cache::{self, Histories};
 use super::wal_archive::{self, WalArchive};
 use super::{gaps, restore_dates};
-use crate::clock;
-use crate::cluster::Unarchived;
-use crate::inventory::{Inventory, Part, Repository};
 use crate::options::Address;
 use crate::pgbackrest::{self, LeftOutNote, ProgramError};
-use crate::stanza::Record;
 use crate::target_timeline::{self, Archive, Missing};
-use crate::timelines::Incarnation;
-use crate::types::{SystemId, Timeline};
 
 /// What a running cluster knows better than its archive.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +32,7 @@ pub struct ClusterFacts {
 ///
 /// # Errors
 /// Fails if [`pgbackrest::info`] does, or if a history cannot be read and no usable repository is left.
-pub async fn read_inventory(
+pub(crate) async fn read_inventory(
     address: &Address,
     known: &mut Histories,
     cluster_facts: &ClusterFacts,
@@ -145,7 +146,7 @@ async fn check_stands_in(
 /// Fills in what the archive shows about a part.
 async fn read(
     archive: &WalArchive<'_>,
-    record: Option<&Record>,
+    record: Option<&StanzaRecord>,
     part: &mut Part,
     known: &mut Histories,
     cluster_facts: &ClusterFacts,

@@ -8,19 +8,18 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use howdah_config::backup::Location;
+use howdah_config::env::{ChildKind, inherited};
+use howdah_config::{Backup, Environment as _, IN_CONTAINER, ProcessEnvironment};
+use howdah_core::types::{Moment, SystemId};
+use howdah_postgres::upgrade::marks;
+use howdah_support::clock;
+use howdah_support::mounts::is_on_root_file_system;
+use howdah_view::backups::inventory::Inventory;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::clock;
-use crate::config::backup::Location;
-use crate::config::env::{ChildKind, inherited};
-use crate::config::{Backup, Environment as _, IN_CONTAINER, ProcessEnvironment};
-use crate::inventory::Inventory;
 use crate::options::WorkDirectory;
-use crate::postgres::upgrade::marks;
-use crate::support::mounts::is_on_root_file_system;
-use crate::types::{Moment, SystemId};
-
 use crate::pgbackrest;
 
 /// How long a member waits for a missing directory before it creates a new stanza at that path.

@@ -6,21 +6,21 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
+use howdah_core::stanza::succession::LastCommit;
+use howdah_core::stanza::{StanzaRecord, wire};
+use howdah_core::types::history::{HistoryEntry, parse_history};
+use howdah_core::types::{Segment, Timeline, WallTime};
+use howdah_postgres::process::binaries::{self, ChildKind};
+use howdah_postgres::wal::commits;
+use howdah_postgres::wal::content::{Lineage, LocalWal};
+use howdah_support::clock;
+use howdah_view::backups::inventory::{InfoError, Part, Repository};
+use howdah_view::backups::timelines::{self, Incarnation, NewestSegment, Tree};
 
 use super::gaps::Segments;
 use super::history_cache::Histories;
-use crate::clock;
-use crate::inventory::{InfoError, Part, Repository};
 use crate::options::Address;
 use crate::pgbackrest::{self, OwnFile, ProgramError};
-use crate::postgres::process::binaries::{self, ChildKind};
-use crate::postgres::wal::commits;
-use crate::postgres::wal::content::{Lineage, LocalWal};
-use crate::stanza::succession::LastCommit;
-use crate::stanza::{Record, wire};
-use crate::timelines::{self, Incarnation, NewestSegment, Tree};
-use crate::types::history::{HistoryEntry, parse_history};
-use crate::types::{Segment, Timeline, WallTime};
 
 /// The record lies within the stanza, so that it is copied and deleted with it.
 fn record_file(address: &Address, repository: u32) -> OwnFile<'_> {
@@ -35,7 +35,7 @@ fn record_file(address: &Address, repository: u32) -> OwnFile<'_> {
 pub(crate) async fn read_record(
     address: &Address,
     repository: &Repository,
-) -> Result<Option<Record>, ProgramError> {
+) -> Result<Option<StanzaRecord>, ProgramError> {
     // Just after an upgrade of the stanza, only the previous version's archive has the record.
     for archive in repository.archives() {
         if let Some(text) = record_file(address, repository.number).get(archive).await? {
@@ -48,7 +48,7 @@ pub(crate) async fn read_record(
 pub(crate) async fn write_record(
     address: &Address,
     repository: u32,
-    record: &Record,
+    record: &StanzaRecord,
 ) -> Result<(), ProgramError> {
     record_file(address, repository)
         .put(&wire::record_text(record))

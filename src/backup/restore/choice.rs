@@ -1,13 +1,13 @@
 //! Chooses the backup that a restore starts from, and checks that the target can be reached, before hours are spent on copying.
 
-use crate::config::Backup;
-use crate::config::restore::{Restore, Target, TargetTimeline};
-use crate::inventory::{BackupInfo, Inventory, Part};
-use crate::misnumbered::Misnumbered;
+use howdah_config::restore::{Restore, Target, TargetTimeline};
+use howdah_core::timestamps::{self, iso_utc};
+use howdah_core::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
+use howdah_view::backups::inventory::{BackupInfo, Inventory, Part};
+use howdah_view::backups::misnumbered::Misnumbered;
+use howdah_view::backups::timelines::{Gap, Incarnation, after};
+
 use crate::target_timeline::NoTimeline;
-use crate::timelines::{Gap, Incarnation, after};
-use crate::timestamps::{self, iso_utc};
-use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
 
 /// Why the target of a restore cannot be reached.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,45 +99,6 @@ impl From<NoTimeline> for Unreachable {
             NoTimeline::Ambiguous { choices } => Unreachable::Ambiguous { choices },
             NoTimeline::NotRestored => Unreachable::NotRestored,
             NoTimeline::Misnumbered(past) => Unreachable::Misnumbered(past),
-        }
-    }
-}
-
-/// The point to which a running cluster is to be restored.
-#[derive(Debug, Clone, PartialEq)]
-pub struct RestoreSpec {
-    pub target: Target,
-    /// Whether the recovery stops after the target rather than before it.
-    pub inclusive: bool,
-    /// The backup to start from, or `None` to choose one that suits the target.
-    pub backup: Option<String>,
-    pub timeline: TargetTimeline,
-}
-
-impl RestoreSpec {
-    /// A request to return the cluster to its state before the last restore.
-    #[must_use]
-    pub fn undo() -> RestoreSpec {
-        RestoreSpec {
-            target: Target::End,
-            inclusive: true,
-            backup: None,
-            timeline: TargetTimeline::Abandoned,
-        }
-    }
-
-    /// Converts the request into a [`Restore`] from this cluster's own backups.
-    #[must_use]
-    pub fn of(&self, own: &Backup) -> Restore {
-        Restore {
-            from: own.repository.clone(),
-            stanza: own.stanza.clone(),
-            target: self.target.clone(),
-            inclusive: self.inclusive,
-            timeline: self.timeline,
-            follow: false,
-            replaces: true,
-            backup: self.target.backup().or(self.backup.clone()),
         }
     }
 }
@@ -284,7 +245,7 @@ pub fn choose<'a>(
 /// The backup to try if a recovery from `tried` has not reached the target, and the gap between the two. Only a recovery shows on which side of a
 /// gap a restore point or a transaction is.
 #[must_use]
-pub fn after_gap<'a>(
+pub(crate) fn after_gap<'a>(
     restore: &Restore,
     part: &'a Part,
     incarnation: &'a Incarnation,
@@ -381,11 +342,12 @@ pub fn seed<'a>(inventory: &'a Inventory, leader: &Leader, limit: u64) -> Option
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::{Config, FakeEnvironment};
+    use howdah_core::types::history::HistoryEntry;
+    use howdah_view::backups::inventory::Repository;
+
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
-    use crate::inventory::Repository;
     use crate::target_timeline::{self, Followed, with_pinned_timeline};
-    use crate::types::history::HistoryEntry;
 
     fn incarnation<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Incarnation> {
         match target_timeline::choose(restore, part).unwrap() {
@@ -660,15 +622,18 @@ mod tests {
         let loaded = Config::load(None, &FakeEnvironment::new(&variables)).unwrap();
         let restore = loaded.config.bootstrap.restore.unwrap();
         let chosen = |gap: Option<u64>| {
-            let mut incarnation =
-                crate::timelines::Tree::default().incarnation(Timeline(1), Vec::new(), None);
+            let mut incarnation = howdah_view::backups::timelines::Tree::default().incarnation(
+                Timeline(1),
+                Vec::new(),
+                None,
+            );
             incarnation.gaps.extend(gap.map(|number| Gap {
                 segment: number.to_string(),
                 start: Lsn(number << 24),
                 end: Lsn((number + 1) << 24),
                 last_arrival: None,
                 last_commit: None,
-                cause: crate::timelines::Cause::Lost,
+                cause: howdah_view::backups::timelines::Cause::Lost,
             }));
             choose(&restore, &part, Some(&incarnation), None).map(|made| made.label.as_str())
         };

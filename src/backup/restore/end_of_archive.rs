@@ -1,14 +1,13 @@
 //! Checks that a recovery reached its target or the end of the archive. PostgreSQL treats missing or damaged WAL as the end, and reports success.
 
 use anyhow::{Context as _, bail};
-
-use crate::config::restore::Target;
-use crate::postgres::comparison::HistoryEntry;
-use crate::postgres::control::wal_file;
-use crate::postgres::wal::archive;
-use crate::postgres::{Settings, control, directory};
-use crate::timelines::NewestSegment;
-use crate::types::Lsn;
+use howdah_config::restore::Target;
+use howdah_core::types::Lsn;
+use howdah_postgres::comparison::HistoryEntry;
+use howdah_postgres::control::{self, wal_file};
+use howdah_postgres::wal::archive;
+use howdah_postgres::{Settings, directory};
+use howdah_view::backups::timelines::NewestSegment;
 
 /// Fails if the last recovery of this data directory ended before the WAL segment `newest`.
 pub async fn check(settings: &Settings, newest: &NewestSegment) -> anyhow::Result<()> {
@@ -81,7 +80,7 @@ pub(super) async fn end(settings: &Settings) -> anyhow::Result<(HistoryEntry, u3
     let version = directory::major_version(&settings.data_dir);
     let version = version.context("the data directory has no version")?;
     let history =
-        crate::postgres::wal::history::newest_history(settings, version).unwrap_or_default();
+        howdah_postgres::wal::history::newest_history(settings, version).unwrap_or_default();
     let switch = history.into_iter().next_back();
     let switch = switch.context("recovery did not start a new timeline")?;
     Ok((switch, segment_size))

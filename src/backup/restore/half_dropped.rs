@@ -4,14 +4,14 @@
 //! recovery is therefore repeated up to the commit before, which gives the same rows.
 
 use anyhow::Context as _;
+use howdah_config::restore::{Restore, Target};
+use howdah_postgres::sql::{self, SqlError};
+use howdah_postgres::wal::content::{Lineage, LocalWal};
+use howdah_postgres::wal::history::newest_history;
+use howdah_postgres::{Settings, control, directory};
+use howdah_view::backups::inventory::BackupInfo;
 
-use crate::config::restore::{Restore, Target};
-use crate::inventory::BackupInfo;
 use crate::options::{Address, WorkDirectory};
-use crate::postgres::sql::{self, SqlError};
-use crate::postgres::wal::content::{Lineage, LocalWal};
-use crate::postgres::wal::history::newest_history;
-use crate::postgres::{Settings, control, directory};
 use crate::repository::commits::ArchivedWal;
 
 /// Older minor releases do not mark the database as invalid, so the query also looks for its directory in the default tablespace.

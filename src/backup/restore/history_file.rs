@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use crate::support::durable;
+use howdah_support::durable;
 
 /// Replaces the newest timeline history in one step, unless `edit` returns `None`.
 pub(crate) fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> io::Result<()> {

@@ -1,21 +1,24 @@
-//! Finds out what the backups of a cluster without data show, for the choice between restoring and creating it ([`crate::origin`]).
+//! Finds out what the backups of a cluster without data show, for the choice between restoring and creating it ([`howdah_core::origin`]).
 
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_config::restore::{Restore, Target, TargetTimeline};
+use howdah_config::{Backup, Config};
+use howdah_core::moving;
+use howdah_core::origin::{Options, Origin, Repository};
+use howdah_core::types::Role;
 use howdah_member::agent::log_dedup::LogDedup;
+use howdah_support::clock;
+use howdah_view::backups::inventory::{self, Inventory};
+use howdah_view::backups::remedies;
+use howdah_view::backups::restore_spec::RestoreSpec;
 
 use super::new_cluster::NewCluster;
-use crate::config::restore::{Restore, Target, TargetTimeline};
-use crate::config::{Backup, Config};
-use crate::inventory::{self, Inventory};
+use crate::configuration;
 use crate::options::Address;
-use crate::origin::{Options, Origin, Repository};
 use crate::pgbackrest::{self, ProgramError};
 use crate::repository::saved_configuration;
-use crate::restore::choice::RestoreSpec;
-use crate::types::Role;
-use crate::{clock, configuration, moving, remedies};
 
 /// How long one look at the repository takes at most, for a cluster that is not meant to be restored.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,34 +5,32 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_config::backup::Stanza;
+use howdah_config::dynamic::{self, Dynamic};
+use howdah_config::restore::{Restore, Target};
+use howdah_config::{Backup, Config};
+use howdah_core::types::PgVersion;
 use howdah_member::task::ViewReceiver;
+use howdah_postgres::creation::bootstrap;
+use howdah_postgres::files::own_file::write_into_data;
+use howdah_postgres::files::params::PendingRestart;
+use howdah_postgres::files::write;
+use howdah_postgres::process::Postmaster;
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::wal::archive;
+use howdah_postgres::{Settings, directory};
+use howdah_support::causes;
+use howdah_view::backups::inventory::BackupInfo;
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::config::restore::{Restore, Target};
-use crate::config::{Backup, Config};
+use crate::configuration::{self, Kinship};
 use crate::gate;
-use crate::inventory::BackupInfo;
 use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest;
-use crate::postgres::Settings;
-use crate::postgres::bootstrap;
-use crate::postgres::directory;
-use crate::postgres::files::own_file::write_into_data;
-use crate::postgres::files::params::PendingRestart;
-use crate::postgres::files::write;
-use crate::postgres::process::Postmaster;
-use crate::postgres::wal::archive;
 use crate::repository::scan::ClusterFacts;
 use crate::restore::choice;
 use crate::restore::source::{self, Found};
-use crate::support::causes;
-use crate::types::PgVersion;
-
-use crate::config::backup::Stanza;
-use crate::config::dynamic::{self, Dynamic};
-use crate::configuration::{self, Kinship};
-use crate::postgres::stop::{self, Mode};
 use crate::restore::{end_of_archive, half_dropped};
 
 /// The cluster that a member is about to create.
@@ -198,7 +196,7 @@ async fn restore_found(
     let recovered = Recovered {
         restore,
         is_own,
-        is_of_move: !is_own && saved.as_ref().is_some_and(crate::moving::is_closed),
+        is_of_move: !is_own && saved.as_ref().is_some_and(howdah_core::moving::is_closed),
         source,
         found,
         is_repeated: earlier.is_some(),
@@ -483,9 +481,10 @@ impl UnreachedTarget {
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::{Config, FakeEnvironment};
+    use howdah_core::types::WallTime;
+
     use super::*;
-    use crate::config::{Config, FakeEnvironment};
-    use crate::types::WallTime;
 
     fn restore(target: &str) -> Restore {
         let variables = [

@@ -7,16 +7,18 @@ use std::fs;
 use std::io;
 
 use anyhow::Context as _;
+use howdah_core::types::{PgVersion, Timeline};
+use howdah_postgres::Settings;
+use howdah_postgres::directory::exchange::Replacement;
+use howdah_postgres::server::skipped_history;
+use howdah_postgres::wal::history::{history_file, newest_timeline};
+use howdah_postgres::wal::if_present;
+use howdah_postgres::wal::spool::Spool;
+use howdah_support::durable;
 
 use super::recovery::ARCHIVE_WAIT_TIMEOUT;
 use super::source::Found;
 use crate::options::Address;
-use crate::postgres::directory::exchange::Replacement;
-use crate::postgres::wal::history::{history_file, newest_timeline};
-use crate::postgres::wal::{if_present, spool::Spool};
-use crate::postgres::{Settings, skipped_history};
-use crate::support::durable;
-use crate::types::{PgVersion, Timeline};
 
 pub(crate) struct NewTimeline<'a> {
     /// The member's own server, and its timeline.

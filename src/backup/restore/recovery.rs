@@ -4,24 +4,24 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use howdah_config::limits;
+use howdah_config::restore::{Restore, Target};
+use howdah_postgres::Settings;
+use howdah_postgres::directory::{self, Removal};
+use howdah_postgres::files::write::clean_auto_conf;
+use howdah_postgres::sql::Session;
+use howdah_postgres::wal::archiver;
+use howdah_postgres::wal::spool::Spool;
+use howdah_support::causes;
 use tokio::task::spawn_blocking;
 
 use super::scratch::{self, RestoredServer};
 use super::source::Found;
 use super::{end_of_archive, half_dropped};
-use crate::config::limits;
-use crate::config::restore::{Restore, Target};
 use crate::gate;
 use crate::options::{Address, CURRENT_TIMELINE_OPTION, WorkDirectory};
 use crate::pgbackrest;
-use crate::postgres::Settings;
-use crate::postgres::directory::{self, Removal};
-use crate::postgres::files::write::clean_auto_conf;
-use crate::postgres::sql::Session;
-use crate::postgres::wal::archiver;
-use crate::postgres::wal::spool::Spool;
 use crate::restore::choice;
-use crate::support::causes;
 
 /// How long the latest WAL may take to reach the archive before the archive counts as behind.
 pub(crate) const ARCHIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -45,7 +45,10 @@ pub(crate) async fn shared_settings(session: &Session) -> anyhow::Result<Vec<Str
 }
 
 /// Switches to a new WAL segment, and waits until everything written so far is archived.
-pub async fn archive_everything(session: &Session, settings: &Settings) -> anyhow::Result<()> {
+pub(crate) async fn archive_everything(
+    session: &Session,
+    settings: &Settings,
+) -> anyhow::Result<()> {
     archiver::mark_time(session).await?;
     let spool = Spool::of(&settings.data_dir);
     let catching_up = archiver::catch_up(session, &spool, Duration::MAX);
@@ -74,7 +77,7 @@ pub(crate) async fn check_room(place: &Path, needed: u64) -> anyhow::Result<()> 
 }
 
 /// One recovery beside the member's own data.
-pub struct Recovery<'a> {
+pub(crate) struct Recovery<'a> {
     pub address: &'a Address,
     /// The member's own server.
     pub settings: &'a Settings,
@@ -90,7 +93,7 @@ pub struct Recovery<'a> {
 impl Recovery<'_> {
     /// Recovers the data, calls `work` with the scratch server and stops that server. `check` sees the files before the recovery. Returns the
     /// result of `work`, and warnings for the user.
-    pub async fn run<T>(
+    pub(crate) async fn run<T>(
         &self,
         check: impl Fn() -> anyhow::Result<()>,
         work: impl AsyncFn(&Settings) -> anyhow::Result<T>,

@@ -7,18 +7,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use howdah_postgres::process::binaries::{self, ChildKind, ToolOutput};
+use howdah_postgres::process::priority;
+use howdah_postgres::server::needs::Needs;
+use howdah_postgres::server::scratch::{self, Exit, ScratchServer};
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_postgres::upkeep::subscriptions::NO_WORKERS;
+use howdah_postgres::{Settings, directory};
+use howdah_support::clock;
 use tokio::process::Command;
 
-use crate::clock;
 use crate::options::PROGRAM;
-use crate::postgres::Settings;
-use crate::postgres::directory;
-use crate::postgres::needs::Needs;
-use crate::postgres::process::binaries::{self, ChildKind, ToolOutput};
-use crate::postgres::process::priority;
-use crate::postgres::scratch::{self, Exit, ScratchServer};
-use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::subscriptions::NO_WORKERS;
 
 /// The scratch server's configuration file. It is empty, because the original server's configuration does not suit the scratch server.
 const CONFIG_FILE: &str = "postgresql.conf";

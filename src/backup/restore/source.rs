@@ -2,22 +2,22 @@
 
 use std::collections::BTreeSet;
 
-use super::undo::Undo;
-use crate::config::restore::{Restore, Target, TargetTimeline};
-use crate::inventory::{BackupInfo, Inventory, Part, Repository};
-use crate::options::Address;
-use crate::repository::restore_dates;
-use crate::restore::choice::{self, Unreachable};
-use crate::stanza::branch::Foreign;
-use crate::timelines::{Gap, NewestSegment};
-use crate::types::history::HistoryEntry;
-use crate::types::{PgVersion, SystemId, Timeline};
+use howdah_config::restore::{Restore, Target, TargetTimeline};
+use howdah_core::stanza::branch::Foreign;
+use howdah_core::types::history::HistoryEntry;
+use howdah_core::types::{PgVersion, SystemId, Timeline};
+use howdah_view::backups::inventory::{BackupInfo, Inventory, Part, Repository};
+use howdah_view::backups::timelines::{Gap, NewestSegment};
 
+use super::undo::Undo;
+use crate::options::Address;
 use crate::pgbackrest::ProgramError;
 use crate::repository::history_cache::Histories;
+use crate::repository::restore_dates;
 use crate::repository::saved_configuration;
 use crate::repository::scan::{ClusterFacts, read_inventory};
 use crate::repository::wal_archive::WalArchive;
+use crate::restore::choice::{self, Unreachable};
 use crate::target_timeline::{self, Followed};
 
 /// The backup with which a restore begins.

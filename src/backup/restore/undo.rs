@@ -4,19 +4,19 @@
 //! 0.2.0 noted only the time of a last commit.
 
 use anyhow::{Context as _, bail};
+use howdah_core::timestamps::iso_utc;
+use howdah_core::types::history::{HistoryEntry, parse_history};
+use howdah_core::types::{Lsn, Timeline, WallTime};
+use howdah_postgres::control::{self, ControlData};
+use howdah_postgres::directory::exchange::Replacement;
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::history::history_file;
+use howdah_postgres::{Settings, comparison, directory, wal};
+use howdah_support::threads::spawn_blocking_with;
+use howdah_view::backups::timelines::Incarnation;
 
 use super::end_of_archive;
 use super::history_file::edit_history;
-use crate::postgres::control::ControlData;
-use crate::postgres::directory::exchange::Replacement;
-use crate::postgres::sql::Target;
-use crate::postgres::wal::history::history_file;
-use crate::postgres::{Settings, comparison, control, directory, wal};
-use crate::support::threads::spawn_blocking_with;
-use crate::timelines::Incarnation;
-use crate::timestamps::iso_utc;
-use crate::types::history::{HistoryEntry, parse_history};
-use crate::types::{Lsn, Timeline, WallTime};
 
 /// The comment before a restore's entry. A timeline and an LSN follow.
 const NOTE: &str = "# The next entry is a restore, which left timeline ";

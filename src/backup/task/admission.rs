@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use howdah_config::Backup;
+use howdah_core::stanza::ownership::Standing;
+use howdah_core::types::SystemId;
+use howdah_postgres::Settings;
+use howdah_view::backups::inventory::Inventory;
+
 use super::BackupWorker;
 use super::error::BackupError;
-use crate::config::Backup;
-use crate::inventory::Inventory;
 use crate::options::Address;
 use crate::pgbackrest::{self, StanzaChange};
-use crate::postgres::Settings;
-use crate::stanza::ownership::Standing;
-use crate::types::SystemId;
 
 /// How long a request waits for the outcome of a claim.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(18);

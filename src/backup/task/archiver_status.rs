@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
+use howdah_core::types::WallTime;
+use howdah_postgres::inspection::usage;
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::spool::Spool;
+use howdah_postgres::{Settings, directory, wal};
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
+use howdah_view::backups::report;
+
 use super::error::BackupError;
-use crate::clock;
 use crate::options::{self, Address};
 use crate::pgbackrest;
-use crate::postgres::sql::Target;
-use crate::postgres::wal::spool::Spool;
-use crate::postgres::{Settings, directory, usage, wal};
-use crate::report;
-use crate::support::threads::spawn_blocking_with;
-use crate::types::WallTime;
 
 /// How long the archiver gets to try a file again. If it is slower, the backup itself waits for it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,19 +4,19 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use howdah_config::Backup;
+use howdah_core::moving::{Move, Route};
+use howdah_core::types::SystemId;
 use howdah_member::task::{MemberView, update_report};
+use howdah_postgres::Settings;
+use howdah_postgres::wal::{self, if_present};
+use howdah_support::clock;
+use howdah_view::backups::inventory::Inventory;
 
 use super::error::BackupError;
 use super::{BackupWorker, LeaderRequest};
-use crate::clock;
-use crate::config::Backup;
-use crate::inventory::Inventory;
-use crate::moving::{Move, Route};
 use crate::options::{self, Address, WorkDirectory};
 use crate::pgbackrest::{self, StanzaChange};
-use crate::postgres::Settings;
-use crate::postgres::wal::{self, if_present};
-use crate::types::SystemId;
 
 /// The system identifier of a logical move's copy that admits no clients yet.
 pub(super) fn attempt(view: &dyn MemberView) -> Option<SystemId> {

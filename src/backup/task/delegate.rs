@@ -4,22 +4,21 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::Backup;
+use howdah_config::backup::Source;
+use howdah_core::backoff::Backoff;
+use howdah_peers::{Client, Members};
+use howdah_postgres::Settings;
+use howdah_support::clock;
+use howdah_view::backups::inventory::{Kind, Repository};
+use howdah_view::backups::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
 use hyper::Method;
 use tokio::sync::watch;
 
-use crate::backoff::Backoff;
-use crate::clock;
-use crate::config::Backup;
-use crate::config::backup::Source;
-use crate::context::Context;
-use crate::inventory::{Kind, Repository};
-use crate::options::{Address, WorkDirectory};
-use crate::peers::{Client, Members};
-use crate::postgres::Settings;
-use crate::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
-
 use super::standby::LEADER_POLL_TIMEOUT;
 use super::tls_identity::write_tls_files;
+use crate::context::Context;
+use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest;
 
 /// The first and the longest interval between two requests for progress. The first is short because the backup may be small.

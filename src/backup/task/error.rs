@@ -1,10 +1,11 @@
 //! Why a backup could not be made.
 
-use crate::config::Backup;
+use howdah_config::Backup;
+use howdah_core::stanza::ownership::Standing;
+use howdah_core::types::SystemId;
+use howdah_postgres::sql::SqlError;
+
 use crate::pgbackrest::ProgramError;
-use crate::postgres::sql::SqlError;
-use crate::stanza::ownership::Standing;
-use crate::types::SystemId;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BackupError {

@@ -10,29 +10,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_config::Backup;
+use howdah_core::stanza::Trust;
+use howdah_core::types::PgVersion;
+use howdah_member::task::update_report;
+use howdah_postgres::Settings;
+use howdah_postgres::directory::{self, Removal};
+use howdah_postgres::loader::{self, Dump, LINKS_SQL, Loader};
+use howdah_postgres::process::binaries;
+use howdah_postgres::sql::{Session, Target, quote_identifier};
+use howdah_support::{causes, clock};
+use howdah_view::backups::extraction::{Destination, Extraction, Progress, Request};
+use howdah_view::backups::report::Report;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
 use super::removals;
 use super::role::{self, is_responsible, responsibility_ended};
-use crate::clock;
-use crate::config::Backup;
 use crate::context::Context;
-use crate::extraction::{Destination, Extraction, Progress, Request};
 use crate::options::{Address, WorkDirectory};
-use crate::postgres::Settings;
-use crate::postgres::directory::{self, Removal};
-use crate::postgres::process::binaries;
-use crate::postgres::sql::{Session, Target, quote_identifier};
-use crate::report::Report;
 use crate::repository::scan::ClusterFacts;
 use crate::restore::recovery::{self, Recovery};
 use crate::restore::source;
-use crate::stanza::Trust;
-use crate::support::causes;
-use crate::types::PgVersion;
-use howdah_member::task::update_report;
-use howdah_moving::loader::{self, Dump, LINKS_SQL, Loader};
 
 /// The name of the new database or schema until it is complete.
 const UNFINISHED: &str = "howdah_unfinished_extraction";
@@ -386,7 +385,7 @@ impl<'a> Task<'a> {
         crate::pgbackrest::create_directory(&directory)?;
         let path = directory.join(format!("{}.dump", self.name));
         fs::File::open(dump)?.sync_all()?;
-        crate::support::durable::rename(dump, &path)
+        howdah_support::durable::rename(dump, &path)
             .with_context(|| format!("create {}", path.display()))?;
         Ok(path)
     }

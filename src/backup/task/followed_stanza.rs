@@ -3,19 +3,20 @@
 
 use std::time::Duration;
 
+use howdah_config::restore::Restore;
+use howdah_core::stanza::branch::Branch;
+use howdah_core::types::{Moment, PgVersion, SystemId, Timeline};
+use howdah_support::clock;
+use howdah_view::backups::inventory::Inventory;
+
 use super::REFRESH_INTERVAL;
 use super::ownership::LISTING_INTERVAL;
-use crate::clock;
-use crate::config::restore::Restore;
 use crate::context::{Context, FollowedStanza};
-use crate::inventory::Inventory;
 use crate::options::Address;
 use crate::pgbackrest::{self, ProgramError};
 use crate::repository::history_cache::Histories;
 use crate::repository::scan::{ClusterFacts, read_inventory};
 use crate::repository::wal_archive::{self, WalArchive};
-use crate::stanza::branch::Branch;
-use crate::types::{Moment, PgVersion, SystemId, Timeline};
 
 /// PostgreSQL asks the archive as often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -5,39 +5,39 @@
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_config::Backup;
+use howdah_core::cluster::Primaries;
+use howdah_core::ha::decision::Data;
+use howdah_member::dcs::Freshness;
+use howdah_member::node::RestartOutcome;
+use howdah_member::task::update_report;
+use howdah_postgres::Settings;
+use howdah_postgres::creation::bootstrap;
+use howdah_postgres::declared::restore::{RoleLock, keep_passwords};
+use howdah_postgres::directory::exchange::Replacement;
+use howdah_postgres::directory::{self, Removal};
+use howdah_postgres::sql::Target;
+use howdah_postgres::upkeep::subscriptions;
+use howdah_postgres::wal::archive::{self, LastSegment};
+use howdah_postgres::wal::archiver;
+use howdah_postgres::wal::spool::Spool;
+use howdah_support::threads::spawn_blocking_with;
+use howdah_support::{causes, clock};
+use howdah_view::backups::report::{RequestOutcome, Restoration};
+use howdah_view::backups::restore_spec::RestoreSpec;
+use howdah_view::backups::timelines;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use crate::Host;
-use crate::clock;
-use crate::config::Backup;
-use crate::ha::decision::Data;
-use crate::options::{Address, WorkDirectory};
-use crate::postgres::bootstrap;
-use crate::postgres::declared::restore::{RoleLock, keep_passwords};
-use crate::postgres::directory::Removal;
-use crate::postgres::directory::exchange::Replacement;
-use crate::postgres::sql::Target;
-use crate::postgres::wal::archive::{self, LastSegment};
-use crate::postgres::wal::{archiver, spool::Spool};
-use crate::postgres::{Settings, directory, subscriptions};
-use crate::report::{RequestOutcome, Restoration};
-use crate::restore::choice::RestoreSpec;
-use crate::support::causes;
-use crate::timelines;
-use howdah_member::node::RestartOutcome;
-use howdah_member::task::update_report;
-
 use super::BackupWorker;
 use super::role;
-use crate::cluster::Primaries;
+use crate::Host;
+use crate::options::{Address, WorkDirectory};
 use crate::repository::scan::ClusterFacts;
 use crate::restore::history_file::edit_history;
 use crate::restore::new_timeline::NewTimeline;
 use crate::restore::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
 use crate::restore::{source, undo};
-use crate::support::threads::spawn_blocking_with;
-use howdah_member::dcs::Freshness;
 
 /// Proof that the restored files are beside the data directory and have been recovered to the target.
 pub(super) struct Restored(RoleLock);
@@ -229,7 +229,7 @@ async fn mark_last_commit(settings: &Settings) -> anyhow::Result<()> {
     let session = Target::local(settings).connect().await?;
     archiver::mark_time(&session).await?;
     let wal =
-        crate::postgres::wal::directory_of(&Replacement::Restore.staging_path(&settings.data_dir));
+        howdah_postgres::wal::directory_of(&Replacement::Restore.staging_path(&settings.data_dir));
     let note = move || edit_history(&wal, |text| Some(timelines::with_last_commit(text, at)));
     Ok(spawn_blocking(note).await??)
 }
@@ -360,7 +360,7 @@ async fn prepare(
         Ok((finish(scratch).await?, kept))
     };
     let ((disabled, (roles, of_roles)), warnings) = recovery.run(before, after).await?;
-    let wal = crate::postgres::wal::directory_of(&dir);
+    let wal = howdah_postgres::wal::directory_of(&dir);
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
     spawn_blocking(move || {
         edit_history(&wal, timelines::without_unreached)?;

@@ -1,4 +1,4 @@
-//! The task that carries out [`crate::stanza::ownership`]. It keeps the record and the store's identity, and sets the [gate](crate::gate).
+//! The task that carries out [`howdah_core::stanza::ownership`]. It keeps the record and the store's identity, and sets the [gate](crate::gate).
 //!
 //! It runs beside the backup task, because the owner must answer a claim during a backup too. No promotion waits for it; only WAL does.
 
@@ -10,33 +10,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_config::Backup;
+use howdah_core::cluster::{Fork, Primaries};
+use howdah_core::ha::decision::Data;
+use howdah_core::stanza::agents::SeenAgents;
+use howdah_core::stanza::ownership::{self, Leader, MAX_INTERVAL, Memory, Plan, Standing, Stanza};
+use howdah_core::stanza::{Token, Trust};
+use howdah_core::types::{SystemId, Timeline};
+use howdah_member::agent::log_dedup::LogDedup;
 use howdah_member::dcs::Dcs;
+use howdah_member::task::{MemberView, update_report};
+use howdah_postgres::Settings;
+use howdah_support::{causes, clock};
+use howdah_view::backups::inventory::Inventory;
+use howdah_view::backups::report::{Report, RequestOutcome};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::error::BackupError;
 use super::role::{self, responsibility_ended};
-use crate::clock;
-use crate::cluster::{Fork, Primaries};
-use crate::config::Backup;
 use crate::context::Context;
 use crate::gate::{self, Action};
-use crate::ha::decision::Data;
-use crate::inventory::Inventory;
 use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest::selection::LeftOut;
-use crate::postgres::Settings;
-use crate::report::{Report, RequestOutcome};
 use crate::repository::wal_archive;
-use crate::stanza::agents::SeenAgents;
-use crate::stanza::ownership::{self, Leader, MAX_INTERVAL, Memory, Plan, Standing, Stanza};
-use crate::stanza::{Token, Trust};
-use crate::support::causes;
-use crate::types::{SystemId, Timeline};
-use howdah_member::agent::log_dedup::LogDedup;
-use howdah_member::task::MemberView;
-use howdah_member::task::update_report;
-pub use local::close_gate;
 use reading::Repositories;
+
+pub use local::close_gate;
 
 /// The shortest time between two readings of the record.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,22 +5,21 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_core::timestamps::iso_utc;
+use howdah_core::types::{Lsn, WallTime};
+use howdah_postgres::Settings;
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_postgres::wal::commits::Commit;
+use howdah_support::{causes, clock};
+use howdah_view::backups::extraction::{Removal, Removals};
+use howdah_view::backups::timelines::after;
 
-use crate::clock;
-use crate::extraction::{Removal, Removals};
 use crate::options::{Address, WorkDirectory};
-use crate::postgres::Settings;
-use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::wal::commits::Commit;
 use crate::repository::commits::ArchivedWal;
 use crate::repository::gaps;
 use crate::repository::history_cache::Histories;
 use crate::repository::scan::{ClusterFacts, read_inventory};
 use crate::restore::recovery;
-use crate::support::causes;
-use crate::timelines::after;
-use crate::timestamps::iso_utc;
-use crate::types::{Lsn, WallTime};
 
 /// How long one request reads WAL. The answer says where it has stopped.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(480);

@@ -1,15 +1,15 @@
 //! Which member does what for the backups, and when that changes.
 
 use anyhow::{Context as _, bail};
+use howdah_core::cluster::{Primaries, wire};
+use howdah_core::stanza::{Trust, ownership};
+use howdah_core::types::{Moment, PgState, Timeline};
 use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Write};
+use howdah_member::task::{MemberView, ViewReceiver};
+use howdah_support::clock;
 
-use crate::clock;
-use crate::cluster::{Primaries, wire};
 use crate::context::Context;
 use crate::repository::scan::ClusterFacts;
-use crate::stanza::{Trust, ownership};
-use crate::types::{Moment, PgState, Timeline};
-use howdah_member::task::{MemberView, ViewReceiver};
 
 /// Whether this member is responsible for the backups: it is the leader, its PostgreSQL takes writes, and this is not a standby cluster.
 /// Until its cutover, a move leaves the cluster's stanza alone, so that another move can use it.
@@ -19,7 +19,7 @@ pub(super) fn is_responsible(view: &dyn MemberView, now: Moment) -> bool {
         && !view.is_standby_cluster()
         && !view
             .configuration()
-            .is_some_and(|it| crate::moving::is_closed(it))
+            .is_some_and(|it| howdah_core::moving::is_closed(it))
 }
 
 /// The timeline of a member that [is responsible](is_responsible).

@@ -3,18 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::Backup;
+use howdah_member::task::MemberView;
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_support::{causes, clock};
+use howdah_view::backups::replica::{Progress, Task, TlsIdentity};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::clock;
-use crate::config::Backup;
+use super::tls_identity::write_tls_files;
 use crate::context::Context;
 use crate::options::Address;
-use crate::postgres::sql::{SqlError, Target};
-use crate::replica::{Progress, Task, TlsIdentity};
-use crate::support::causes;
-use howdah_member::task::MemberView;
-
-use super::tls_identity::write_tls_files;
 use crate::pgbackrest::{self, Primary, ProgramError};
 
 /// A leader that has not polled for this long has given up the backup or is gone.

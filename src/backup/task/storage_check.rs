@@ -3,23 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::Backup;
+use howdah_config::backup::Location;
+use howdah_member::agent::log_dedup::LogDedup;
+use howdah_member::task::MemberView;
+use howdah_peers::{Client, Members};
+use howdah_support::clock;
+use howdah_view::backups::document::Backups;
+use howdah_view::backups::inventory::{self, Inventory};
+use howdah_view::backups::report::{INVENTORY_TTL_MS, Report};
 use hyper::Method;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::clock;
-use crate::config::Backup;
-use crate::config::backup::Location;
-use crate::context::Context;
-use crate::inventory::{self, Inventory};
-use crate::peers::{Client, Members};
-use crate::report::Report;
-use crate::repository::unmounted;
-use howdah_member::task::MemberView;
-
 use super::REFRESH_INTERVAL;
-use crate::document::Backups;
-use howdah_member::agent::log_dedup::LogDedup;
+use crate::context::Context;
+use crate::repository::unmounted;
 
 /// How long to wait for another member's list of backups. That member reads its repository before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -72,10 +71,7 @@ async fn directory_problems(backup: &Backup, context: &Context, report: &Report)
     let mut others = members_with_other_repository(&*view, report, &context.client).await;
     // A backup is listed a moment after its end, so only a reading that is later than ours proves anything.
     if !others.is_empty() {
-        tokio::time::sleep(Duration::from_millis(
-            2 * crate::report::INVENTORY_TTL_MS.unsigned_abs(),
-        ))
-        .await;
+        tokio::time::sleep(Duration::from_millis(2 * INVENTORY_TTL_MS.unsigned_abs())).await;
         others = members_with_other_repository(&*view, report, &context.client).await;
     }
     let others = others.into_iter().map(|name| {
@@ -137,11 +133,11 @@ fn lists_none_of_ours(ours: &Inventory, reported: &Backups) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::types::WallTime;
+    use howdah_view::backups::inventory::{BackupInfo, Part, Repository};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::inventory::{BackupInfo, Part, Repository};
-    use crate::types::WallTime;
 
     #[test]
     fn members_with_different_directories_are_told_from_late_ones() {

@@ -6,19 +6,18 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use chrono::{DateTime, Datelike as _, Days, NaiveDate};
+use howdah_config::backup::{Backup, Source};
+use howdah_core::secret::Secret;
+use howdah_member::task::{MemberView, ViewReceiver};
+use howdah_peers::host_of;
+use howdah_support::clock;
+use howdah_view::backups::replica::{COMMON_NAME, Files, TlsIdentity};
 use rcgen::string::Ia5String;
 use rcgen::{CertificateParams, DnType, IsCa, KeyPair, SanType};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::clock;
-use crate::config::Secret;
-use crate::config::backup::{Backup, Source};
 use crate::options::{PROGRAM, WorkDirectory};
-use crate::peers::host_of;
-use crate::replica::{COMMON_NAME, Files, TlsIdentity};
-use howdah_member::task::{MemberView, ViewReceiver};
-
 use crate::pgbackrest::{self, place};
 
 /// How long a certificate is valid. It is replaced much sooner, after [`RENEWAL_DAYS`], and allows for clocks that differ by a day.
@@ -155,7 +154,7 @@ pub(super) async fn write_tls_files(
 /// Fails if their directory exists and cannot be removed.
 pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
     let directory = WorkDirectory::of(data_dir).tls_identity();
-    crate::postgres::wal::if_present(fs::remove_dir_all(directory)).map(drop)
+    howdah_postgres::wal::if_present(fs::remove_dir_all(directory)).map(drop)
 }
 
 #[cfg(test)]

@@ -5,20 +5,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::clock;
-use crate::config::Backup;
-use crate::inventory::BackupInfo;
-use crate::options::{Address, WorkDirectory};
-use crate::postgres::needs::Needs;
-use crate::postgres::process::binaries::{self, ToolError};
-use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::{Settings, directory};
-use crate::support::causes::PRINTED;
-use crate::types::SystemId;
+use howdah_config::Backup;
+use howdah_core::types::SystemId;
+use howdah_postgres::process::binaries::{self, ToolError};
+use howdah_postgres::server::needs::Needs;
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_postgres::{Settings, directory};
+use howdah_support::causes::PRINTED;
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
+use howdah_view::backups::inventory::BackupInfo;
 
+use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest::{self, ProgramError};
 use crate::restore::scratch::{self, RestoredServer};
-use crate::support::threads::spawn_blocking_with;
 
 const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
 const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use anyhow::bail;
+use howdah_core::timestamps::iso_utc;
+use howdah_core::types::{Lsn, WallTime};
+use howdah_postgres::Settings;
+use howdah_support::clock;
+use howdah_view::backups::inventory::{Inventory, KEPT_ANNOTATION, Kind, Repository};
 
-use crate::clock;
-use crate::inventory::{Inventory, KEPT_ANNOTATION, Kind, Repository};
 use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest::{self, ProgramError};
 use crate::planning;
-use crate::postgres::Settings;
 use crate::repository::commits::ArchivedWal;
 use crate::repository::gaps;
-use crate::timestamps::iso_utc;
-use crate::types::{Lsn, WallTime};
 
 /// How many segments before a gap are searched for a commit.
 const SEARCHED_SEGMENTS: u64 = 8;

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::clock;
-use crate::options::Address;
-use crate::postgres::wal::spool::Spool;
-use crate::postgres::{Settings, wal};
+use howdah_postgres::wal::spool::Spool;
+use howdah_postgres::{Settings, wal};
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
 
+use crate::options::Address;
 use crate::pgbackrest;
-use crate::support::threads::spawn_blocking_with;
 
 /// The interval between two checks for new WAL.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

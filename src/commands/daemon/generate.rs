@@ -5,17 +5,17 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use howdah_config::sample::{self, FIXME};
+use howdah_config::{Environment, Faults, env, value};
+use howdah_core::percent;
+use howdah_core::secret::Secret;
+use howdah_core::types::PgVersion;
+use howdah_postgres::Credentials;
+use howdah_postgres::files::conninfo::{Conninfo, Upstream};
+use howdah_postgres::files::params::is_controlled;
+use howdah_postgres::files::promotion_deadline;
+use howdah_postgres::sql::{Session, SqlError, Target};
 use serde_json::{Map, Value, json};
-
-use crate::config::sample::{self, FIXME};
-use crate::config::{Environment, Faults, Secret, env, value};
-use crate::percent;
-use crate::postgres::Credentials;
-use crate::postgres::files::conninfo::{Conninfo, Upstream};
-use crate::postgres::files::params::is_controlled;
-use crate::postgres::files::promotion_deadline;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::types::PgVersion;
 
 /// Why no configuration could be generated. The messages are Patroni's.
 #[derive(Debug, thiserror::Error)]
@@ -284,7 +284,7 @@ fn own_lines(
 }
 
 fn is_hba_line(line: &str, version: PgVersion) -> bool {
-    match crate::config::hba::fields(line)
+    match howdah_config::hba::fields(line)
         .first()
         .map_or("", String::as_str)
     {
@@ -396,8 +396,9 @@ fn render(
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::{FakeEnvironment, yaml};
+
     use super::*;
-    use crate::config::{FakeEnvironment, yaml};
 
     fn login_of(dsn: Option<&str>, variables: &[(&str, &str)]) -> Login {
         login(dsn, &FakeEnvironment::new(variables).variables).unwrap()

@@ -7,20 +7,22 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::Path;
 use std::time::Duration;
 
+use howdah_api::ApiSettings;
+use howdah_config::address::local_host;
+use howdah_config::{
+    Config, Credentials, DcsSection, Dynamic, Environment, HostPort, Loaded, env, value, yaml,
+};
+use howdah_core::types::PgVersion;
+use howdah_member::dcs::Identity;
+use howdah_postgres::Settings;
+use howdah_postgres::directory::{self, Contents, DirectoryError};
+use howdah_postgres::files::introspect;
+use howdah_postgres::server::majors;
+use howdah_support::{causes, obstacle, telemetry};
 use serde_json::{Map, Value};
 
 use super::in_runtime;
-use crate::api;
-use crate::config::address::local_host;
-use crate::config::{Config, DcsSection, Dynamic, Environment, HostPort, Loaded, env, value, yaml};
 use crate::host::instance::effective::Effective;
-use crate::postgres::directory::{self, Contents, DirectoryError};
-use crate::postgres::{Settings, files::introspect, majors};
-use crate::stores::{self, Identity};
-use crate::support::causes;
-use crate::support::obstacle;
-use crate::support::telemetry;
-use crate::types::PgVersion;
 
 /// What the command line asks for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -157,11 +159,13 @@ impl Validator<'_> {
 
     fn files(&mut self, dynamic: &Dynamic) {
         let config = self.config;
-        self.note(telemetry::Settings::from_config(&config.log).check());
+        self.note(telemetry::LogSettings::from_config(&config.log).check());
         if let Some(production) = &config.production {
-            self.note(crate::tls::issued::provide(production).map(drop));
+            self.note(howdah_config::certificates::provide(production).map(drop));
         }
-        self.note(api::check_certificates(&api::Settings::from_config(config)));
+        self.note(howdah_api::check_certificates(&ApiSettings::from_config(
+            config,
+        )));
         let identity = Identity {
             name: None,
             base: config.base_path(),
@@ -169,7 +173,7 @@ impl Validator<'_> {
             ttl: dynamic.ttl,
             retry_timeout: dynamic.retry_timeout,
         };
-        let opened = in_runtime(async { stores::open_client(config, &identity).map(drop) });
+        let opened = in_runtime(async { howdah_stores::open_client(config, &identity).map(drop) });
         let opened = opened.unwrap_or_else(|error| Err(anyhow::Error::msg(error)));
         if matches!(config.dcs, DcsSection::Kubernetes(_)) {
             // This is only a warning, because the connection details for Kubernetes exist only inside the pod.
@@ -204,7 +208,7 @@ impl Validator<'_> {
     }
 
     fn pooler(&mut self) {
-        match in_runtime(crate::clients::pooler::validate(self.config)) {
+        match in_runtime(howdah_router::pooler::validate(self.config)) {
             Ok(Ok(warnings)) => self.warnings.extend(warnings),
             Ok(Err(error)) => self.note(Err(error)),
             Err(error) => self.errors.push(error),
@@ -300,7 +304,7 @@ fn document(loaded: &Loaded) -> String {
 
 fn add_computed(document: &mut Map<String, Value>, config: &Config) {
     let postgresql = &config.postgresql;
-    let user = |user: &crate::config::Credentials| user.username.clone().unwrap_or_default();
+    let user = |user: &Credentials| user.username.clone().unwrap_or_default();
     let listen = format!(
         "{}:{}",
         postgresql.listen.listen_addresses(),
@@ -351,8 +355,9 @@ fn add_computed(document: &mut Map<String, Value>, config: &Config) {
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::FakeEnvironment;
+
     use super::*;
-    use crate::config::FakeEnvironment;
 
     /// Fake probes, for which ports below 1000 answer and PostgreSQL is version 17.
     struct Fake;

@@ -7,18 +7,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use howdah_config::cluster_secret::hexadecimal;
+use howdah_core::backoff::Backoff;
+use howdah_core::percent;
+use howdah_peers::{Client, ClientSettings, Verify};
+use howdah_support::clock;
 use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;
 use ring::hmac;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-
-use crate::backoff::Backoff;
-use crate::clock;
-use crate::config::cluster_secret::hexadecimal;
-use crate::peers::{Client, ClientSettings, Verify};
-use crate::percent;
 
 use super::LogFn;
 

@@ -4,12 +4,11 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use howdah_peers::{CallError, Client, ClientSettings, Verify};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::{Method, Request};
 use serde_json::{Value, json};
-
-use crate::peers::{CallError, Client, ClientSettings, Verify};
 
 use super::{LogFn, ParsedArguments};
 

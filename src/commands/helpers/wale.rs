@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use howdah_postgres::sql::session_settings::{in_transaction, options};
 use serde_json::Value;
 
 use super::{LogFn, ParsedArguments};
-use crate::postgres::session_settings::{in_transaction, options};
 
 type Variables = BTreeMap<String, String>;
 

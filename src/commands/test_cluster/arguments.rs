@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-
-use crate::config::{Fault, Faults, TEST_CLUSTER_MEMBERS};
+use howdah_config::{Fault, Faults, TEST_CLUSTER_MEMBERS};
 
 use super::fault::{Target, duration};
 

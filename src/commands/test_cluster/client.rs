@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use howdah_config::HostPort;
+use howdah_peers::{Client, ClientSettings};
 use hyper::Method;
 use serde_json::Value;
 use tokio::net::TcpStream;
-
-use crate::config::HostPort;
-use crate::peers::{Client, ClientSettings};
 
 use super::arguments::{FaultTarget, Request};
 use super::control::TIMEOUT;

@@ -69,7 +69,7 @@ async fn inject(
             super::say(&done);
             Json(json!({"member": member.to_string(), "message": done})).into_response()
         }
-        Ok(Err(error)) => message(StatusCode::CONFLICT, &crate::support::causes::line(&error)),
+        Ok(Err(error)) => message(StatusCode::CONFLICT, &howdah_support::causes::line(&error)),
         Err(_) => too_slow(&format!("the cluster has no {target} for this fault")),
     }
 }

@@ -6,11 +6,10 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use howdah_config::secrets;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-
-use crate::config::secrets;
 
 use super::fault::Member;
 use super::ports::Reservation;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::config::value;
+use howdah_config::value;
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(30);
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);

@@ -9,13 +9,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_init::ProcessId;
+use howdah_support::clock;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, watch};
-
-use crate::clock;
-use crate::init::ProcessId;
 
 use super::directory::{Layout, Service};
 use super::fault::Member;
@@ -252,7 +252,7 @@ impl Connection {
     }
 
     /// Waits until what was sent at `sent` arrives. A delay ends early when the link is repaired.
-    async fn arrival(&self, sent: crate::types::Moment) {
+    async fn arrival(&self, sent: Moment) {
         let mut state = self.network.0.subscribe();
         loop {
             let delay = self.await_passage().await;

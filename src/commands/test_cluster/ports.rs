@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::{fs, io};
 
+use howdah_init::ProcessId;
 use tokio::net::TcpSocket;
-
-use crate::init::ProcessId;
 
 /// Keeps the kernel from giving a port away while the member that listens on it is down.
 ///

@@ -10,9 +10,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
+use howdah_init::ProcessId;
 use rustix::process::{self as system, Pid, Resource, Rlimit, Signal};
-
-use crate::init::ProcessId;
 
 /// A longer line is split, so that a script cannot fill this process's memory.
 const MAX_LINE_BYTES: u64 = 64 << 10;

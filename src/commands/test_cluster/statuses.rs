@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::join_all;
+use howdah_config::{BasicAuth, value};
+use howdah_peers::{Client, ClientSettings};
 use hyper::Method;
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::config::{BasicAuth, value};
-use crate::peers::{Client, ClientSettings};
 
 use super::directory::Layout;
 use super::fault::Member;
@@ -20,7 +19,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Role {
+pub(super) enum ReportedRole {
     /// The member holds the leader key and takes writes.
     Leader,
     /// The member streams from another one.
@@ -29,21 +28,21 @@ pub(super) enum Role {
 }
 
 /// The role and the status document of each member at one moment.
-pub(super) struct Statuses(Vec<(Role, Value)>);
+pub(super) struct Statuses(Vec<(ReportedRole, Value)>);
 
 impl Statuses {
-    pub(super) fn roles(&self) -> impl Iterator<Item = (Member, Role)> {
+    pub(super) fn roles(&self) -> impl Iterator<Item = (Member, ReportedRole)> {
         (0..).map(Member).zip(self.0.iter().map(|(role, _)| *role))
     }
 
-    pub(super) fn with_role(&self, wanted: Role) -> impl Iterator<Item = Member> {
+    pub(super) fn with_role(&self, wanted: ReportedRole) -> impl Iterator<Item = Member> {
         self.roles()
             .filter_map(move |(member, role)| (role == wanted).then_some(member))
     }
 
     /// Returns the leader, unless two members claim that role. One that has just been thawed may not know yet that it was replaced.
     pub(super) fn leader(&self) -> Option<Member> {
-        let mut leaders = self.with_role(Role::Leader);
+        let mut leaders = self.with_role(ReportedRole::Leader);
         leaders.next().filter(|_| leaders.next().is_none())
     }
 
@@ -97,16 +96,16 @@ impl Api {
         Statuses(join_all((0..self.urls.len()).map(ask)).await)
     }
 
-    async fn status(&self, member: Member, is_reachable: bool) -> (Role, Value) {
+    async fn status(&self, member: Member, is_reachable: bool) -> (ReportedRole, Value) {
         if !is_reachable {
-            return (Role::Unavailable, Value::Null);
+            return (ReportedRole::Unavailable, Value::Null);
         }
         match self.get(&self.urls[member.0], "primary").await {
-            (true, status) => (Role::Leader, status),
+            (true, status) => (ReportedRole::Leader, status),
             (false, status) if status["replication_state"] == "streaming" => {
-                (Role::Replica, status)
+                (ReportedRole::Replica, status)
             }
-            (false, status) => (Role::Unavailable, status),
+            (false, status) => (ReportedRole::Unavailable, status),
         }
     }
 
@@ -122,7 +121,12 @@ impl Api {
             let mut senders = senders.into_iter().flatten();
             senders.any(|it| it["application_name"] == name.as_str() && it["state"] == "streaming")
         };
-        if statuses.with_role(Role::Replica).filter(streams).count() < replicas {
+        if statuses
+            .with_role(ReportedRole::Replica)
+            .filter(streams)
+            .count()
+            < replicas
+        {
             return false;
         }
         let (is_known, config) = self.get(&self.urls[leader.0], "config").await;

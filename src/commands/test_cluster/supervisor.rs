@@ -5,21 +5,20 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use howdah_core::types::Moment;
+use howdah_init::{ProcessId, postmaster_of};
+use howdah_support::clock;
 use rustix::process::{self as system, Resource, Signal, WaitOptions, WaitStatus};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
-
-use crate::clock;
-use crate::init::{ProcessId, postmaster_of};
-use crate::types::Moment;
 
 use super::directory::{Directory, Layout, home_of};
 use super::fault::{Action, Fault, Member, Target};
 use super::network::{Link, Network};
 use super::process::{self, Log, Program, Running};
 use super::say;
-use super::statuses::{Api, Role, Statuses};
+use super::statuses::{Api, ReportedRole, Statuses};
 use super::variables::Variables;
 
 /// The interval between two polls of a condition.
@@ -114,7 +113,7 @@ impl Supervisor {
     }
 
     fn children(&self) -> MutexGuard<'_, Vec<Child>> {
-        crate::mutex::lock(&self.children)
+        howdah_core::mutex::lock(&self.children)
     }
 
     /// Starts what should run and ends faults on time. Returns, with its exit status, only if a program gives up before the cluster has started.
@@ -289,7 +288,7 @@ impl Supervisor {
                 Target::Replica => self
                     .statuses()
                     .await
-                    .with_role(Role::Replica)
+                    .with_role(ReportedRole::Replica)
                     .find(has_no_fault),
             };
             if let Some(member) = found {

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use howdah_config::store_table::STORES;
+use howdah_config::{Fault, Faults, HostPort, TEST_CLUSTER_MEMBERS, env, value};
 use serde_json::{Map, Value, json};
-
-use crate::commands::healthcheck::local_address;
-use crate::config::store_table::STORES;
-use crate::config::{Fault, Faults, HostPort, TEST_CLUSTER_MEMBERS, env, value};
 
 use super::directory::{Layout, home_of};
 use super::fault::Member;
 use super::ports::Reservation;
+use crate::commands::healthcheck::local_address;
 
 pub(super) const API_USER: &str = "howdah";
 const CONTROL_VARIABLE: &str = "PATRONI_RESTAPI_LISTEN";
@@ -220,7 +219,7 @@ impl Variables {
     pub(super) fn urls(&self, layout: &Layout) -> [String; 2] {
         let named = |names: [&str; 2]| {
             let name = names.into_iter().find_map(|name| text(&self.given, name));
-            crate::percent::encoded(name.unwrap_or("postgres"))
+            howdah_core::percent::encoded(name.unwrap_or("postgres"))
         };
         let mut login = named(["PATRONI_SUPERUSER_USERNAME", "POSTGRES_USER"]);
         if !self.has_password() {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use howdah_core::secret::Secret;
 use serde_json::{Map, Value, json};
 
 use super::super::declared::Declared;
 use super::super::official::{Access, OfficialImageSettings};
 use super::super::reader::Reader;
-use super::super::{Secret, Source, value};
-
+use super::super::{Source, value};
 use super::LocalPostgres;
 
 /// Checks that only one way of creating a new cluster is configured. Configuring a restore or an import also allows this member to create it.

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::super::reader::Reader;
 use super::super::value;
-pub use crate::support::telemetry::{Log, LogFormat, LogLevel};
+
+pub use howdah_support::telemetry::{Log, LogFormat, LogLevel};
 
 const LEVELS: [(&str, LogLevel); 7] = [
     ("DEBUG", LogLevel::Debug),

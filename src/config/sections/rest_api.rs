@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use base64::Engine as _;
+use howdah_core::secret::Secret;
 
+use super::super::HostPort;
 use super::super::reader::Reader;
-use super::super::{HostPort, Secret};
-
 use super::connect_address;
 
 /// User and password of basic authentication.

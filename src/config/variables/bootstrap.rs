@@ -1,6 +1,6 @@
 //! The variables for a new cluster and its initial dynamic configuration.
 
-use crate::tunables::{DECLARATIONS, Scalar};
+use howdah_core::tunables::{DECLARATIONS, Scalar};
 
 use super::Kind::{
     Amount, Boolean, BooleanOr, Choice, Dict, Document, Integer, IntegerOrOff, Lines, List, Text,

@@ -27,7 +27,7 @@ pub fn behind_optime(cluster: &Cluster, position: Lsn) -> u64 {
 
 /// The lag of `member` behind the leader's member document or `optime`, whichever is further. `None` means that a position is unknown.
 #[must_use]
-pub fn behind_leader_document(cluster: &Cluster, member: &Member) -> Option<u64> {
+pub(crate) fn behind_leader_document(cluster: &Cluster, member: &Member) -> Option<u64> {
     let leader = cluster
         .leader_member()
         .and_then(|leader| leader.xlog_location);

@@ -248,7 +248,7 @@ pub fn replication_state_text(state: ReplicationState) -> &'static str {
 }
 
 #[must_use]
-pub fn parse_replication_state(text: &str) -> Option<ReplicationState> {
+pub(crate) fn parse_replication_state(text: &str) -> Option<ReplicationState> {
     match text {
         "streaming" => Some(ReplicationState::Streaming),
         "in archive recovery" => Some(ReplicationState::InArchiveRecovery),
@@ -260,22 +260,12 @@ pub fn parse_replication_state(text: &str) -> Option<ReplicationState> {
 
 /// Reads `initialize` (spec/dcs.md §2.1); the key is present.
 #[must_use]
-pub fn parse_initialize(text: &str) -> Initialize {
+pub(crate) fn parse_initialize(text: &str) -> Initialize {
     if text.is_empty() {
         return Initialize::InProgress;
     }
     text.parse::<SystemId>()
         .map_or_else(|_| Initialize::Invalid(text.to_owned()), Initialize::Done)
-}
-
-/// Writes `initialize`. `Absent` has no text of its own and is written as the empty string.
-#[must_use]
-pub fn initialize_text(value: &Initialize) -> String {
-    match value {
-        Initialize::Absent | Initialize::InProgress => String::new(),
-        Initialize::Done(id) => id.to_string(),
-        Initialize::Invalid(text) => text.clone(),
-    }
 }
 
 /// Reads `config` (spec/dcs.md §2.2): an object, or `None`.
@@ -716,17 +706,11 @@ pub fn status_text(status: &Status) -> String {
     compact(&data)
 }
 
-/// Writes `optime/leader`.
-#[must_use]
-pub fn legacy_optime_text(optime: Lsn) -> String {
-    optime.0.to_string()
-}
-
 // --- sync -------------------------------------------------------------------------------------------------------------------
 
 /// Reads `sync` (spec/dcs.md §2.6). If it names no leader, everything but the revision is empty.
 #[must_use]
-pub fn parse_sync(text: &str, revision: Option<Revision>) -> SyncState {
+pub(crate) fn parse_sync(text: &str, revision: Option<Revision>) -> SyncState {
     let data = object(text).unwrap_or_default();
     let leader = data
         .get("leader")
@@ -895,7 +879,7 @@ pub fn history_text(history: &History) -> String {
 
 /// Reads `failsafe` (spec/dcs.md §2.9).
 #[must_use]
-pub fn parse_failsafe(text: &str) -> Option<BTreeMap<MemberName, String>> {
+pub(crate) fn parse_failsafe(text: &str) -> Option<BTreeMap<MemberName, String>> {
     let data = object(text)?;
     Some(
         data.iter()

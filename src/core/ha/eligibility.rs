@@ -183,14 +183,14 @@ impl Eligibility {
 
     /// What a member's document in the store shows.
     #[must_use]
-    pub fn of_document(member: &Member) -> Eligibility {
+    pub(crate) fn of_document(member: &Member) -> Eligibility {
         Eligibility::of_tags(&member.tags)
             .with_problem(Reason::CannotServe, member.cannot_serve.clone())
     }
 
     /// What a member's answer shows (spec/ha.md §6.2).
     #[must_use]
-    pub fn of_answer(answer: &PeerAnswer) -> Eligibility {
+    pub(crate) fn of_answer(answer: &PeerAnswer) -> Eligibility {
         Eligibility::of_tags(&answer.tags)
             .with_problem(Reason::CannotServe, answer.cannot_serve.then(String::new))
             .with(

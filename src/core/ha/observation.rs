@@ -26,7 +26,7 @@ pub struct Observation {
     /// Wall-clock time, for scheduled actions only.
     pub wall: WallTime,
     /// Dynamic settings in force, and the local ones the core needs.
-    pub settings: Settings,
+    pub settings: HaSettings,
     /// This member's effective tags.
     pub tags: Tags,
     /// The latest result of reading the store in this turn.
@@ -202,7 +202,7 @@ impl Observation {
 
 /// Settings in the core's own units (spec/ha.md §1.3).
 #[derive(Debug, Clone, PartialEq)]
-pub struct Settings {
+pub struct HaSettings {
     /// The two timeouts of a fast failover are `None` here if `fast_failover` is off, or the store does not allow one.
     pub tunables: Tunables,
     pub synchronous: Synchronous,
@@ -245,7 +245,7 @@ pub struct Settings {
     pub synchronous_commit: bool,
 }
 
-impl std::ops::Deref for Settings {
+impl std::ops::Deref for HaSettings {
     type Target = Tunables;
 
     fn deref(&self) -> &Tunables {
@@ -253,17 +253,17 @@ impl std::ops::Deref for Settings {
     }
 }
 
-impl std::ops::DerefMut for Settings {
+impl std::ops::DerefMut for HaSettings {
     fn deref_mut(&mut self) -> &mut Tunables {
         &mut self.tunables
     }
 }
 
-impl Default for Settings {
+impl Default for HaSettings {
     /// An asynchronous member that may create the cluster, and repairs nothing.
     fn default() -> Self {
         let tunables = Tunables::default();
-        Settings {
+        HaSettings {
             stop_margin: crate::lease::stop_margin(tunables.ttl),
             tunables,
             synchronous: Synchronous::Off,
@@ -288,7 +288,7 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl HaSettings {
     /// The timeout for starting or preparing a leader's server. A `primary_start_timeout` of zero means that other members take over first. If none
     /// can, the timeout is one `ttl`.
     #[must_use]

@@ -26,13 +26,13 @@ impl Ended {
     }
 
     /// Whether the agent has shut down as intended, even if it could not write its last log lines.
-    pub fn is_clean(self) -> bool {
+    pub(crate) fn is_clean(self) -> bool {
         matches!(self, Ended::Status(0 | EXIT_LOG_QUEUE_FULL))
     }
 
     /// Whether this exit was a crash. A panic or a signal always is. Another failure is a crash only if it left PostgreSQL running, because an agent
     /// that gives up on purpose (wrong configuration, foreign data directory) stops PostgreSQL first. Status 64 is never a crash.
-    pub fn is_crash(self, postgres_runs: bool) -> bool {
+    pub(crate) fn is_crash(self, postgres_runs: bool) -> bool {
         const EXIT_PANIC: u8 = 101;
         const EXIT_USAGE: u8 = 64;
         match self {

@@ -165,7 +165,7 @@ impl Branch {
 
     /// Whether the owner's timeline can take no more of its WAL.
     #[must_use]
-    pub fn is_forked(&self) -> bool {
+    pub(crate) fn is_forked(&self) -> bool {
         (self.foreign.iter()).any(|it| it.timeline() == self.lineage.timeline() && it.is_endless())
     }
 

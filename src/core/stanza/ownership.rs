@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::agents::SeenAgents;
 use super::branch::{Branch, Foreign, Listing, OwnWal};
-use super::{Holder, Identity, Owner, Previous, Record, Token, Trust};
+use super::{Holder, Identity, Owner, Previous, StanzaRecord, Token, Trust};
 use crate::cluster::Primaries;
 use crate::types::{MemberName, Moment, SystemId, Timeline, WallTime};
 
@@ -35,9 +35,9 @@ pub struct Leader<'a> {
     /// See [`Holder::instance`].
     pub instance: &'a str,
     pub seen: &'a SeenAgents,
-    /// See [`Record::unrelated`].
+    /// See [`StanzaRecord::unrelated`].
     pub unrelated: Vec<SystemId>,
-    /// See [`Record::interval`].
+    /// See [`StanzaRecord::interval`].
     pub interval: Duration,
     /// A number that has not been used.
     pub random: Token,
@@ -50,7 +50,7 @@ pub struct Leader<'a> {
 /// A stanza in one repository that can be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stanza {
-    pub record: Option<Record>,
+    pub record: Option<StanzaRecord>,
     pub contents: Contents,
 }
 
@@ -105,7 +105,7 @@ pub struct Plan {
     /// The records call more WAL foreign, so the store must confirm that this member still leads. That WAL may be its successor's.
     pub needs_confirmation: bool,
     /// The records to write, by repository.
-    pub records: BTreeMap<u32, Record>,
+    pub records: BTreeMap<u32, StanzaRecord>,
     /// The segments that must not go to the archive.
     pub barred: Vec<Foreign>,
     /// The repositories whose archive is this cluster's.
@@ -207,7 +207,7 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
         Some(Standing::Copy | Standing::Unrelated { .. }) => None,
         Some(_) => as_claimant(leader, me, stanza, &rights[number]),
     };
-    let mut records: BTreeMap<u32, Record> = (stanzas.iter())
+    let mut records: BTreeMap<u32, StanzaRecord> = (stanzas.iter())
         .filter_map(|(number, stanza)| Some((*number, record(number, stanza)?)))
         .collect();
     let branches: Vec<(&Branch, Option<&Branch>)> = (stanzas.iter().filter(|_| lacked.is_none()))
@@ -382,7 +382,7 @@ fn is_continued(leader: &Leader<'_>, stanza: &Stanza) -> bool {
 }
 
 /// Whether this cluster is the one that has lost the stanza by its silence.
-fn was_replaced(leader: &Leader<'_>, me: Owner, record: &Record) -> bool {
+fn was_replaced(leader: &Leader<'_>, me: Owner, record: &StanzaRecord) -> bool {
     record
         .previous
         .as_ref()
@@ -399,7 +399,12 @@ fn list<T: PartialEq>(all: &mut Vec<T>, item: T) {
     }
 }
 
-fn as_claimant(leader: &Leader<'_>, me: Owner, stanza: &Stanza, right: &Right) -> Option<Record> {
+fn as_claimant(
+    leader: &Leader<'_>,
+    me: Owner,
+    stanza: &Stanza,
+    right: &Right,
+) -> Option<StanzaRecord> {
     let mut record = stanza.record.clone()?;
     match right {
         Right::Lacks(Standing::Claiming { .. }) => list(&mut record.claims, me.id),
@@ -411,7 +416,7 @@ fn as_claimant(leader: &Leader<'_>, me: Owner, stanza: &Stanza, right: &Right) -
     Some(record)
 }
 
-fn as_owner(leader: &Leader<'_>, me: Owner, stanza: &Stanza) -> Option<Record> {
+fn as_owner(leader: &Leader<'_>, me: Owner, stanza: &Stanza) -> Option<StanzaRecord> {
     // pgBackRest creates a stanza only in an empty directory.
     if stanza.contents == Contents::Absent {
         return None;
@@ -422,7 +427,7 @@ fn as_owner(leader: &Leader<'_>, me: Owner, stanza: &Stanza) -> Option<Record> {
         disk: leader.disk,
         instance: Some(leader.instance.to_owned()),
     };
-    let mut record = stanza.record.clone().unwrap_or_else(|| Record {
+    let mut record = stanza.record.clone().unwrap_or_else(|| StanzaRecord {
         holder: holder.clone(),
         interval: leader.interval,
         claims: Vec::new(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use super::branch::{Branch, Foreign};
-use super::{Holder, Previous, Record};
+use super::{Holder, Previous, StanzaRecord};
 use crate::cluster::wire::stanza::{owner, owner_value, timeline, token, token_value};
 use crate::types::WallTime;
 
@@ -60,10 +60,10 @@ fn branch_value(branch: &Branch) -> Value {
 
 /// Reads a record, or returns `None` if it is damaged.
 #[must_use]
-pub fn parse_record(text: &str) -> Option<Record> {
+pub fn parse_record(text: &str) -> Option<StanzaRecord> {
     let value: Value = serde_json::from_str(text).ok()?;
     let (previous, archives) = (&value["previous"], value["archives"].as_object()?);
-    Some(Record {
+    Some(StanzaRecord {
         holder: holder(&value["owner"])?,
         interval: Duration::from_secs(value["interval"].as_u64()?),
         claims: all(&value["claims"], token)?,
@@ -83,7 +83,7 @@ pub fn parse_record(text: &str) -> Option<Record> {
 }
 
 #[must_use]
-pub fn record_text(record: &Record) -> String {
+pub fn record_text(record: &StanzaRecord) -> String {
     let previous = record.previous.as_ref().map(|it| {
         let mut value = holder_value(&it.holder);
         value["archive"] = it.end.as_ref().map(|(name, _)| name.as_str()).into();

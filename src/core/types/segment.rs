@@ -28,7 +28,7 @@ impl Segment {
 
     /// The lowest name of a timeline.
     #[must_use]
-    pub fn first_of(timeline: Timeline) -> Segment {
+    pub(crate) fn first_of(timeline: Timeline) -> Segment {
         Segment {
             high: 0,
             low: 0,

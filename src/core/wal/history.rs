@@ -69,7 +69,7 @@ impl Lineage {
 
     /// Whether both have this timeline, and it begins at the same position in both.
     #[must_use]
-    pub fn shares(&self, other: &Lineage, timeline: Timeline) -> bool {
+    pub(crate) fn shares(&self, other: &Lineage, timeline: Timeline) -> bool {
         self.begins()
             .any(|it| it.0 == timeline && other.0.contains(&it))
     }

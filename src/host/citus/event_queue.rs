@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use howdah_core::types::{MemberName, Moment};
+
 use super::COORDINATOR;
-use crate::types::{MemberName, Moment};
 
 /// The stage that a worker group has reached in a change of its primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Phase {
+pub(crate) enum Phase {
     /// The group's primary is about to stop.
     BeforeDemote,
     /// A standby is about to be promoted.
@@ -22,7 +23,7 @@ pub enum Phase {
 impl Phase {
     /// The name on the wire.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Phase::BeforeDemote => "before_demote",
             Phase::BeforePromote => "before_promote",
@@ -32,7 +33,7 @@ impl Phase {
 
     /// The phase with this name, or `None` for a kind of event that is ignored.
     #[must_use]
-    pub fn by_name(name: &str) -> Option<Phase> {
+    pub(crate) fn by_name(name: &str) -> Option<Phase> {
         [
             Phase::BeforeDemote,
             Phase::BeforePromote,
@@ -45,7 +46,7 @@ impl Phase {
 
 /// A notification from the leader of a worker group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
+pub(crate) struct Event {
     pub phase: Phase,
     pub group: u32,
     /// The sender. The event counts only while this member is the group's leader.
@@ -58,7 +59,7 @@ pub struct Event {
 
 /// What is to be done now.
 #[derive(Debug, PartialEq)]
-pub enum Next<T> {
+pub(crate) enum Next<T> {
     /// The open transaction has timed out. Roll it back, so that traffic continues as before.
     RollBack,
     /// Serve this event by the given deadline.
@@ -69,7 +70,7 @@ pub enum Next<T> {
 
 /// The queued events and the open transaction. A `T` accompanies each event, and is dropped with it when the event times out.
 #[derive(Debug)]
-pub struct EventQueue<T> {
+pub(crate) struct EventQueue<T> {
     waiting: Vec<(Event, Moment, T)>,
     open: Option<(u32, Moment)>,
     /// The groups with an event in progress, and when it times out.
@@ -88,7 +89,7 @@ impl<T> Default for EventQueue<T> {
 
 impl<T> EventQueue<T> {
     /// Queues an event.
-    pub fn add(&mut self, event: Event, ticket: T, now: Moment) {
+    pub(crate) fn add(&mut self, event: Event, ticket: T, now: Moment) {
         let until = now + event.timeout;
         self.busy.insert(event.group, until);
         self.waiting.push((event, until, ticket));
@@ -96,7 +97,7 @@ impl<T> EventQueue<T> {
 
     /// The next action. In order of priority: roll back a timed-out transaction, or serve an event of the open transaction's group. If none is open,
     /// serve an event of the coordinator's group, or else the oldest event.
-    pub fn next(&mut self, now: Moment) -> Next<T> {
+    pub(crate) fn next(&mut self, now: Moment) -> Next<T> {
         if self.open.is_some_and(|(_, until)| until <= now) {
             return Next::RollBack;
         }
@@ -122,25 +123,25 @@ impl<T> EventQueue<T> {
     }
 
     /// Records that a transaction holds this group's traffic, until `until` at the latest.
-    pub fn opened(&mut self, group: u32, until: Moment) {
+    pub(crate) fn opened(&mut self, group: u32, until: Moment) {
         self.open = Some((group, until));
     }
 
     /// The group whose transaction is open.
     #[must_use]
-    pub fn open(&self) -> Option<u32> {
+    pub(crate) fn open(&self) -> Option<u32> {
         self.open.map(|(group, _)| group)
     }
 
     /// Records that no transaction is open, which also ends the event in progress for the transaction's group.
-    pub fn closed(&mut self) {
+    pub(crate) fn closed(&mut self) {
         if let Some((group, _)) = self.open.take() {
             self.over(group);
         }
     }
 
     /// Marks this group as idle, unless one of its events is queued.
-    pub fn over(&mut self, group: u32) {
+    pub(crate) fn over(&mut self, group: u32) {
         if self.position(group).is_none() {
             self.busy.remove(&group);
         }
@@ -148,7 +149,7 @@ impl<T> EventQueue<T> {
 
     /// Whether the group may be brought up to date without an event.
     #[must_use]
-    pub fn may_settle(&self, group: u32, now: Moment) -> bool {
+    pub(crate) fn may_settle(&self, group: u32, now: Moment) -> bool {
         self.open.is_none() && self.busy.get(&group).is_none_or(|until| *until <= now)
     }
 }

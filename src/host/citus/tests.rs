@@ -1,11 +1,11 @@
 //! Tests on a model of `pg_dist_node`, to which changes are applied under the rules that PostgreSQL and Citus enforce.
 
+use howdah_core::cluster::wire::{self, Entry};
+use howdah_core::types::Revision;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
-use crate::cluster::wire::{self, Entry};
-use crate::types::Revision;
 
 fn address(host: &str) -> Address {
     Address {

@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use howdah_config::server_files::GENERATED_END_MARKER;
+use howdah_postgres::Settings;
+use howdah_postgres::files::render::HEADER;
 use serde::{Deserialize, Serialize};
-
-use crate::config::server_files::GENERATED_END_MARKER;
-use crate::postgres::Settings;
-use crate::postgres::files::render::HEADER;
 
 pub(super) const FILE: &str = ".howdah-arguments";
 

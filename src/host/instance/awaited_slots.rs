@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::Member;
-use crate::postgres::files::params::Parameters;
-use crate::slots::SYNCHRONIZED_STANDBY_SLOTS;
-use crate::types::{MemberName, PgVersion};
+use howdah_core::cluster::Member;
+use howdah_core::slots::SYNCHRONIZED_STANDBY_SLOTS;
+use howdah_core::types::{MemberName, PgVersion};
+use howdah_postgres::files::params::Parameters;
 
 /// The slots that do not follow from the name under which PostgreSQL knows their standby, by that name in lower case. Others are left out, so that
 /// the files are not written again whenever a member joins.
@@ -45,7 +45,7 @@ impl MemberSlots {
                 .cloned()
                 .or_else(|| derived(standby))
         };
-        let slots: Vec<String> = crate::ha::listed_standbys(names)
+        let slots: Vec<String> = howdah_core::ha::listed_standbys(names)
             .iter()
             .filter_map(slot_of)
             .collect();
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn the_slots_follow_the_standbys() {
-        let (slots, strict) = (MemberSlots::default(), crate::config::RESERVED_NAME);
+        let (slots, strict) = (MemberSlots::default(), howdah_config::RESERVED_NAME);
         for (names, version, wanted) in [
             (r#"ANY 1 ("PG-2",pg3)"#, 170_000, Some("pg_2,pg3")),
             (strict, 170_000, Some(strict)),

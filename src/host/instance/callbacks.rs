@@ -4,10 +4,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::cluster::wire;
-use crate::mutex::lock;
-use crate::postgres::process::hooks::{Callbacks, Event};
-use crate::types::Role;
+use howdah_core::cluster::wire;
+use howdah_core::mutex::lock;
+use howdah_core::types::Role;
+use howdah_postgres::process::hooks::{Callbacks, Event};
 
 use super::plan::Plan;
 

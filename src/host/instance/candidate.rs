@@ -1,12 +1,12 @@
 //! Lets the named candidate of a switchover catch up before the leader stops. Sessions that hold up its replay would be ended at the promotion
 //! anyway, while every client waits.
 
+use howdah_core::cluster::Schedule;
+use howdah_core::ha::observation::Observation;
+use howdah_postgres::server::conflicts;
 use tokio::task::JoinHandle;
 
-use crate::cluster::Schedule;
-use crate::ha::observation::Observation;
 use crate::host::{Agent, Host};
-use crate::postgres::conflicts;
 
 /// The task that ends those sessions. Dropping it ends the task.
 pub(in crate::host) struct ReplayClearance(JoinHandle<()>);

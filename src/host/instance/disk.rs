@@ -8,12 +8,12 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::clock;
-use crate::cluster::Initialize;
-use crate::ha::decision::Job;
-use crate::ha::observation::Directory;
-use crate::postgres::process;
-use crate::types::Moment;
+use howdah_core::cluster::Initialize;
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::Directory;
+use howdah_core::types::Moment;
+use howdah_postgres::process;
+use howdah_support::clock;
 
 use crate::host::blocking_worker::BlockingWorker;
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
@@ -131,7 +131,7 @@ pub(super) fn write_probe(place: &Path) -> io::Result<File> {
     let path = place.join(PROBE_FILE);
     let mut file = File::create(&path)?;
     // Nothing is left behind if the write hangs. Another trial may have removed the name already.
-    crate::postgres::wal::if_present(fs::remove_file(&path))?;
+    howdah_postgres::wal::if_present(fs::remove_file(&path))?;
     file.write_all(b"\n")?;
     Ok(file)
 }

@@ -6,23 +6,23 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
-
-use super::member_access;
-use crate::backup::options::Address;
-use crate::config::dynamic::LOCAL_ONLY;
-use crate::config::inherited::{self, Inherited};
-use crate::config::{
+use howdah_backup::options::{Address, WorkDirectory};
+use howdah_config::dynamic::{LOCAL_ONLY, SlotKind, SynchronousMode};
+use howdah_config::inherited::{self, Inherited};
+use howdah_config::{
     Callbacks, Config, Credentials, Dynamic, Raw, env, extensions, value, variables,
 };
-use crate::moving::{self, Move, Route};
-use crate::postgres::files::params::{Parameters, is_controlled};
-use crate::postgres::files::version_rules;
-use crate::postgres::{Settings, SourceLogin};
-use crate::types::Role;
+use howdah_core::moving::{self, Move, Route};
+use howdah_core::slots::SYNCHRONIZED_STANDBY_SLOTS;
+use howdah_core::types::Role;
 use howdah_moving::{CONTROL_DATABASE, Source};
+use howdah_postgres::files::params::{Parameters, is_controlled};
+use howdah_postgres::files::version_rules;
+use howdah_postgres::{Settings, SourceLogin};
+use serde_json::{Map, Value, json};
 
 use super::extensions::Extensions;
+use super::member_access;
 
 /// Keys of `postgresql` that count only in the dynamic configuration.
 const DYNAMIC_ONLY: [&str; 1] = ["use_slots"];
@@ -109,14 +109,11 @@ impl Effective {
         effective.override_inherited(inherited, &mut warnings);
         let mut kinds = dynamic.slots.values().map(|slot| &slot.kind);
         let has_consumers = dynamic.consumers_wait_for_standbys
-            && kinds.any(|it| matches!(it, crate::config::dynamic::SlotKind::Logical { .. }))
-            && (effective
-                .parameters
-                .get(crate::slots::SYNCHRONIZED_STANDBY_SLOTS))
-            .is_none();
+            && kinds.any(|it| matches!(it, SlotKind::Logical { .. }))
+            && (effective.parameters.get(SYNCHRONIZED_STANDBY_SLOTS)).is_none();
         effective.manages_awaited_slots = (dynamic.manage_synchronized_standby_slots
             || has_consumers)
-            && dynamic.synchronous_mode != crate::config::dynamic::SynchronousMode::Off
+            && dynamic.synchronous_mode != SynchronousMode::Off
             && effective.use_slots;
         if moving::is_closed(&dynamic.document) {
             effective.close(config, Move::of(&dynamic.document).map(|it| it.route));
@@ -174,7 +171,7 @@ impl Effective {
             && self.parameters.get("archive_command")
                 == Some(&Address::of(backup, &config.postgresql.data_dir).archive_command())
         {
-            let work = crate::backup::options::WorkDirectory::of(&config.postgresql.data_dir);
+            let work = WorkDirectory::of(&config.postgresql.data_dir);
             self.parameters
                 .set("archive_command", work.archive_command_of_move());
         }
@@ -203,7 +200,7 @@ pub(in crate::host) fn overridden_parameters(config: &Config, dynamic: &Dynamic)
         let (_, own) = local
             .iter()
             .find(|(own, _)| own.eq_ignore_ascii_case(name))?;
-        (!is_controlled(name) && !crate::config::same_setting(own, shared)).then(|| {
+        (!is_controlled(name) && !howdah_config::same_setting(own, shared)).then(|| {
             format!(
                 "postgresql.parameters.{name} has no effect on this member, whose own configuration sets it too; remove it there to use the cluster's value"
             )
@@ -643,9 +640,9 @@ fn archive(config: &Config, parameters: &mut Parameters, recovery_conf: &mut Par
 }
 
 /// Converts a configured user to the type that the connecting code uses.
-fn plain(user: &Credentials) -> crate::postgres::Credentials {
+fn plain(user: &Credentials) -> howdah_postgres::Credentials {
     let option = |name: &str| user.options.get(name).cloned();
-    crate::postgres::Credentials {
+    howdah_postgres::Credentials {
         username: user.username.clone(),
         password: user.password.clone(),
         sslmode: option("sslmode"),
@@ -663,8 +660,9 @@ fn plain(user: &Credentials) -> crate::postgres::Credentials {
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::FakeEnvironment;
+
     use super::*;
-    use crate::config::FakeEnvironment;
 
     fn build(local: &str, dynamic: &Value, role: Option<Role>) -> (Effective, Vec<String>) {
         let text = format!("{{scope: s, name: n, etcd: {{host: h}}, postgresql: {local}}}");

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::config::hba::{self, HostRule};
-use crate::config::server_files::{self, Statement};
-use crate::config::{Environment as _, ProcessEnvironment};
-use crate::postgres::Settings;
-use crate::postgres::files::params::Parameters;
+use howdah_config::hba::{self, HostRule};
+use howdah_config::server_files::{self, Statement};
+use howdah_config::{Environment as _, ProcessEnvironment};
+use howdah_postgres::Settings;
+use howdah_postgres::files::params::Parameters;
 
 const LIBRARIES: &str = "shared_preload_libraries";
 pub(super) const OUTPUT_PLUGINS: &str = "output_plugin_libraries";

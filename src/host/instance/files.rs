@@ -2,19 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use tokio::runtime::Handle;
-
-use crate::ha::observation::{Control, Directory, Unusable};
-use crate::postgres::control::{self, ControlData};
-use crate::postgres::directory::{self, Contents};
-use crate::postgres::process::Postmaster;
-use crate::postgres::ready::{self, Readiness};
-use crate::postgres::{
-    Settings,
-    directory::{former_primary, left_behind, promotion, receive_stop},
-    upgrade::marks,
+use howdah_core::ha::observation::{Control, Directory, Unusable};
+use howdah_core::types::{MemberName, PgVersion, Revision, SystemId, Timeline};
+use howdah_postgres::Settings;
+use howdah_postgres::control::{self, ControlData};
+use howdah_postgres::directory::{
+    self, Contents, former_primary, left_behind, promotion, receive_stop,
 };
-use crate::types::{MemberName, PgVersion, Revision, SystemId, Timeline};
+use howdah_postgres::process::Postmaster;
+use howdah_postgres::protocol::ready::{self, Readiness};
+use howdah_postgres::upgrade::marks;
+use tokio::runtime::Handle;
 
 use super::postmaster::Server;
 
@@ -109,7 +107,7 @@ impl Files {
             unused: marks::is_unused(data_dir),
             unusable: directory::unusable::read(data_dir),
             is_left_behind: left_behind::is_marked(data_dir),
-            is_quiet: crate::postgres::copies::was_started_quiet(data_dir),
+            is_quiet: howdah_postgres::upkeep::copies::was_started_quiet(data_dir),
             kept: left_behind::kept(data_dir),
             was_primary_on: former_primary::read(data_dir, me),
             opener: former_primary::read_opener(data_dir),
@@ -126,7 +124,7 @@ pub(in crate::host) async fn inspect_directory(
     settings: &Settings,
 ) -> (Directory, Option<ControlData>) {
     let data_dir = &settings.data_dir;
-    let control = match crate::postgres::operations::observe(data_dir) {
+    let control = match howdah_postgres::operations::observe(data_dir) {
         Err(error) => return (Directory::Inaccessible(error.to_string()), None),
         Ok(Contents::Empty | Contents::Incomplete(_)) => return (Directory::Empty, None),
         Ok(Contents::Unrecognised) => None,

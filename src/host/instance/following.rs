@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use crate::clock;
-use crate::postgres::files::changes::{self, RequiredAction, RunningRecovery};
-use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::observe::Receiver;
-use crate::types::Moment;
+use howdah_core::types::Moment;
+use howdah_postgres::files::changes::{self, RequiredAction, RunningRecovery};
+use howdah_postgres::files::conninfo::Conninfo;
+use howdah_postgres::inspection::observe::Receiver;
+use howdah_support::clock;
 
 use super::plan::address_of;
 use super::{Instance, setting_rows};

@@ -1,9 +1,10 @@
 //! Turns PostgreSQL's timeline history into the cluster's `history` document.
 
+use howdah_core::cluster::{Cluster, History, HistoryEntry};
+use howdah_core::types::{MemberName, Timeline};
+
 use super::Instance;
-use crate::cluster::{Cluster, History, HistoryEntry};
 use crate::host::FILE_IO_TIMEOUT;
-use crate::types::{MemberName, Timeline};
 
 impl Instance {
     /// Builds this primary's history document (spec/ha.md §19). Returns `None` if the local history file is missing or cannot be read.
@@ -27,12 +28,12 @@ impl Instance {
             return Some(History { entries: upgrades });
         }
         let settings = &self.plan.effective.settings;
-        let path = crate::postgres::wal::history::history_file(settings, self.binaries, timeline);
+        let path = howdah_postgres::wal::history::history_file(settings, self.binaries, timeline);
         let reading = move || {
             let metadata = std::fs::metadata(&path).ok();
             let modified = metadata.and_then(|it| it.modified().ok());
             Some((
-                crate::postgres::wal::history::read_history(&path)?,
+                howdah_postgres::wal::history::read_history(&path)?,
                 modified,
             ))
         };

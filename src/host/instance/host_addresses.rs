@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::types::{PgState, ReplicationState};
+use howdah_peers::address_of;
+use howdah_postgres::files::conninfo::Conninfo;
+use howdah_support::dial::{self, Unresolved};
+use howdah_view::node::{NodeView, ViewReceiver, Xlog};
 use tokio::sync::watch;
-
-use crate::peers::address_of;
-use crate::postgres::files::conninfo::Conninfo;
-use crate::support::dial::{self, Unresolved};
-use crate::types::{PgState, ReplicationState};
-use crate::view::node::{NodeView, ViewReceiver, Xlog};
 
 use super::Instance;
 use super::plan::StartAs;

@@ -1,9 +1,9 @@
 //! The keepalive settings of a server whose clients come through other members. A member's host that dies must not leave their locks for two hours.
 
-use crate::config::server_files;
-use crate::postgres::Settings;
-use crate::postgres::files::params::Parameters;
-use crate::support::silent_peers::Keepalive;
+use howdah_config::server_files;
+use howdah_postgres::Settings;
+use howdah_postgres::files::params::Parameters;
+use howdah_support::silent_peers::Keepalive;
 
 /// Whether the user has chosen one of the settings in the server's own files, which the generated file would hide.
 pub(super) fn are_in_files(settings: &Settings, custom_conf: Option<&str>) -> bool {

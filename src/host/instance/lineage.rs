@@ -4,18 +4,17 @@
 
 use std::time::Duration;
 
+use howdah_backup::options::Address;
+use howdah_core::cluster::{Cluster, History, HistoryEntry};
+use howdah_core::ha::observation::{Observation, Position};
+use howdah_core::types::{Lsn, Moment, Timeline};
+use howdah_postgres::directory::former_primary;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::files::write;
+use howdah_postgres::{Settings, comparison};
+use howdah_support::clock;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
-
-use crate::backup::options::Address;
-use crate::clock;
-use crate::cluster::{Cluster, History, HistoryEntry};
-use crate::ha::observation::{Observation, Position};
-use crate::postgres::directory::former_primary;
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::files::write;
-use crate::postgres::{Settings, comparison};
-use crate::types::{Lsn, Moment, Timeline};
 
 use super::plan::address_of;
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
@@ -105,7 +104,7 @@ impl Host {
             &config.postgresql.data_dir,
         );
         let command =
-            crate::config::value::at(&self.dynamic.document, "standby_cluster.restore_command")?;
+            howdah_config::value::at(&self.dynamic.document, "standby_cluster.restore_command")?;
         // A backup that has yet to be recovered has no position.
         let own =
             (here.map(|it| it.timeline)).or(self.instance.control.as_ref().map(|it| it.timeline));

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
+use howdah_core::ha::observation::Malfunction;
+use howdah_postgres::Settings;
+use howdah_postgres::process::Postmaster;
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_support::clock;
 use tokio::sync::watch;
-
-use crate::clock;
-use crate::ha::observation::Malfunction;
-use crate::postgres::Settings;
-use crate::postgres::process::Postmaster;
-use crate::postgres::sql::{SqlError, Target};
 
 /// The time between checks of a healthy server is an eighth of `primary_answer_timeout`, within these bounds. Each check costs the server a process.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,12 +1,11 @@
 //! The lines of pg_hba.conf and pg_ident.conf with which members of the production mode log in. They are added to whatever rules the user gives, so
 //! that a change of those cannot stop replication.
 
-use crate::config::hba;
-use crate::config::production::CERTIFICATE_MAP;
-use crate::config::{Config, Production};
-use crate::postgres::pooler::ROLE as POOLER_ROLE;
-use crate::postgres::sql::quote_identifier;
-use crate::tls::issued::{MEMBER_NAME, POOLER_NAME};
+use howdah_config::certificates::{MEMBER_NAME, POOLER_NAME};
+use howdah_config::production::CERTIFICATE_MAP;
+use howdah_config::{Config, Production, hba};
+use howdah_postgres::sql::quote_identifier;
+use howdah_postgres::upkeep::pooler::ROLE as POOLER_ROLE;
 
 /// The map in pg_ident.conf for the operating system's user.
 const SOCKET_MAP: &str = "howdah_socket";
@@ -71,9 +70,10 @@ pub(super) fn ident(
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::FakeEnvironment;
+    use howdah_config::cluster_secret::ClusterSecret;
+
     use super::*;
-    use crate::config::FakeEnvironment;
-    use crate::config::cluster_secret::ClusterSecret;
 
     #[test]
     fn the_superuser_is_found_behind_a_quoted_name_and_not_within_a_list_of_databases() {

@@ -1,8 +1,8 @@
 //! Resolves collisions of slot names. Member names that are long, or differ only in a dot or in case, map to the same replication slot, which only
 //! one member can use at a time. The member that joins later takes another slot and publishes it in its document.
 
-use crate::cluster::Cluster;
-use crate::slots;
+use howdah_core::cluster::Cluster;
+use howdah_core::slots;
 
 use crate::host::{Agent, Host};
 

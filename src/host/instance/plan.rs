@@ -6,19 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::config::{Backup, Bootstrap, Config, Secret, dynamic};
-use crate::ha::observation::{StandbyNames, Upstream};
-use crate::postgres::LocalHost;
-use crate::postgres::control::Limits;
-use crate::postgres::copies;
-use crate::postgres::files::conninfo::{self, PrimaryConninfo};
-use crate::postgres::files::params::{
+use howdah_config::{Backup, Bootstrap, Config, dynamic};
+use howdah_core::ha::observation::{StandbyNames, Upstream};
+use howdah_core::secret::Secret;
+use howdah_core::types::{MemberName, PgVersion};
+use howdah_postgres::LocalHost;
+use howdah_postgres::control::Limits;
+use howdah_postgres::files::conninfo::{self, PrimaryConninfo};
+use howdah_postgres::files::params::{
     self, FollowInputs, Parameters, PendingRestart, ServerInputs, StandbyCluster, SynchronousNames,
 };
-use crate::postgres::files::write::{DesiredFiles, Recovery};
-use crate::postgres::files::{promotion_deadline, render};
-use crate::postgres::process::start::Output;
-use crate::types::{MemberName, PgVersion};
+use howdah_postgres::files::write::{DesiredFiles, Recovery};
+use howdah_postgres::files::{promotion_deadline, render};
+use howdah_postgres::process::start::Output;
+use howdah_postgres::upkeep::copies;
 
 use super::awaited_slots::MemberSlots;
 use super::effective::Effective;
@@ -325,7 +326,7 @@ impl Plan {
                     conninfo.set("hostaddr", &known.to_string());
                 }
                 let conninfo =
-                    conninfo.overriding(crate::config::env::libpq_variables_of_server(), major);
+                    conninfo.overriding(howdah_config::env::libpq_variables_of_server(), major);
                 (Some(conninfo.to_string()), passwords)
             }
             None => (None, None),

@@ -5,10 +5,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::mutex::lock;
-use crate::postgres::Settings;
-use crate::postgres::process::Postmaster;
-use crate::postgres::process::pidfile::{self, Found};
+use howdah_core::mutex::lock;
+use howdah_postgres::Settings;
+use howdah_postgres::process::Postmaster;
+use howdah_postgres::process::pidfile::{self, Found};
 
 /// The last postmaster that was started or found here; the loop and its jobs share it.
 #[derive(Debug, Clone, Default)]

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use crate::postgres::files::introspect;
-use crate::postgres::majors;
-use crate::postgres::upgrade::marks;
-use crate::postgres::{Settings, directory};
-use crate::types::PgVersion;
+use howdah_core::types::PgVersion;
+use howdah_postgres::files::introspect;
+use howdah_postgres::server::majors;
+use howdah_postgres::upgrade::marks;
+use howdah_postgres::{Settings, directory};
 
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
 

@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::clock;
-use crate::ha::observation::Malfunction;
-use crate::postgres::conflicts;
-use crate::postgres::observe::Sample;
-use crate::postgres::process::activity::{self, Activity, Work};
-use crate::postgres::process::{Postmaster, Process};
-use crate::postgres::promote::titled;
-use crate::types::{Lsn, Moment, ReplicationState};
+use howdah_core::ha::observation::Malfunction;
+use howdah_core::types::{Lsn, Moment, ReplicationState};
+use howdah_postgres::inspection::observe::Sample;
+use howdah_postgres::process::activity::{self, Activity, Work};
+use howdah_postgres::process::{Postmaster, Process};
+use howdah_postgres::promote::titled;
+use howdah_postgres::server::conflicts;
+use howdah_support::clock;
 
 /// Replay is stuck once it has done no work for this long, although it has some.
 const REPLAY_STALL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use crate::clock;
-use crate::ha::observation::{Outcome, ReceiveStop, Upstream};
-use crate::postgres::files::write::FileError;
-use crate::postgres::{directory::receive_stop, promote};
-use crate::types::Revision;
+use howdah_core::ha::observation::{Outcome, ReceiveStop, Upstream};
+use howdah_core::types::Revision;
+use howdah_postgres::directory::receive_stop;
+use howdah_postgres::files::write::FileError;
+use howdah_postgres::promote;
+use howdah_support::clock;
 
 use super::Instance;
 use crate::host::{Agent, Host};

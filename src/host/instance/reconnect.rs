@@ -6,21 +6,21 @@
 
 use std::time::Duration;
 
+use howdah_backup::options::is_fetch;
+use howdah_core::ha::observation::Upstream;
+use howdah_core::lease::MAX_ROUND_TRIP;
+use howdah_core::types::MemberName;
+use howdah_peers::Client;
+use howdah_postgres::Settings;
+use howdah_postgres::files::conninfo;
+use howdah_postgres::process::Postmaster;
+use howdah_postgres::promote::{receivers, wake_startup};
+use howdah_postgres::protocol::ready::Ping;
+use howdah_postgres::sql::probe::ping_for_replication;
+use howdah_postgres::wal::silent_archive;
+use howdah_support::clock;
 use hyper::Method;
 use tokio::sync::watch;
-
-use crate::backup::options::is_fetch;
-use crate::clock;
-use crate::ha::observation::Upstream;
-use crate::peers::Client;
-use crate::postgres::Settings;
-use crate::postgres::files::conninfo;
-use crate::postgres::probe::ping_for_replication;
-use crate::postgres::process::Postmaster;
-use crate::postgres::promote::{receivers, wake_startup};
-use crate::postgres::ready::Ping;
-use crate::postgres::wal::silent_archive;
-use crate::types::MemberName;
 
 use super::plan::address_of;
 use super::silent_connection::{ReceiverSide, SilentConnection};
@@ -35,7 +35,7 @@ const MAX_PING_INTERVAL_SILENT: Duration = Duration::from_millis(500);
 /// The longest pause between pings of an upstream that responds. One that is starting logs each ping. PostgreSQL itself retries this often.
 const MAX_PING_INTERVAL_RESPONDING: Duration = Duration::from_secs(5);
 /// How long an upstream's agent may take to answer.
-const AGENT_TIMEOUT: Duration = crate::lease::MAX_ROUND_TRIP.saturating_mul(4);
+const AGENT_TIMEOUT: Duration = MAX_ROUND_TRIP.saturating_mul(4);
 
 /// A running standby and where it receives WAL from.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::postgres::files::params::Parameters;
+use howdah_postgres::files::params::Parameters;
 
 /// The rejected settings, by lower-case name.
 pub(in crate::host) type Refusals = BTreeMap<String, Refusal>;

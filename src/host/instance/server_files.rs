@@ -6,21 +6,19 @@
 
 use std::collections::BTreeSet;
 
+use howdah_config::dynamic::CONTROLLED_PARAMETERS;
+use howdah_config::server_files::{self, Statement};
+use howdah_config::{Bootstrap, value};
+use howdah_postgres::Settings;
+use howdah_postgres::files::own_file::write_into_data;
+use howdah_postgres::files::{promotion_deadline, write};
 use serde_json::{Value, json};
-
-use crate::config::dynamic::CONTROLLED_PARAMETERS;
-use crate::config::server_files::{self, Statement};
-use crate::config::{Bootstrap, value};
-use crate::postgres::Settings;
-use crate::postgres::files::{promotion_deadline, write};
 
 use super::arguments::{self, Arguments};
 use super::effective::Effective;
 use super::extensions;
 use super::keepalives;
 use super::plan::StartAs;
-use crate::postgres::files::own_file::write_into_data;
-
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.
@@ -298,8 +296,9 @@ impl Host {
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::{Config, Dynamic, FakeEnvironment};
+
     use super::*;
-    use crate::config::{Config, Dynamic, FakeEnvironment};
 
     /// Returns the effective `max_connections` and `wal_level` when the files set 77 and `logical`.
     fn taken(variables: &[(&str, &str)], stored: &Value) -> (Option<String>, Option<String>) {

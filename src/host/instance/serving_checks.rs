@@ -8,14 +8,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use howdah_config::dynamic::Dynamic;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use rustix::fs::{Access, StatVfsMountFlags};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-
-use crate::clock;
-use crate::config::dynamic::Dynamic;
-use crate::types::Moment;
 
 use crate::host::blocking_worker::BlockingWorker;
 
@@ -277,7 +276,7 @@ mod tests {
 
     #[test]
     fn an_api_on_all_addresses_is_reached_without_ipv6() {
-        let listener = crate::support::listen::bind("*:0", 1).unwrap();
+        let listener = howdah_support::listen::bind("*:0", 1).unwrap();
         let address = reachable(listener.local_addr().unwrap());
         assert!(address.is_ipv4());
         std::net::TcpStream::connect(address).unwrap();

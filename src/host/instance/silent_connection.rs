@@ -6,16 +6,16 @@
 
 use std::time::Duration;
 
-pub(super) use howdah_member::agent::leadership::leader_monitor::SilentConnection;
+use howdah_peers::Client;
+use howdah_postgres::Settings;
+use howdah_postgres::process::{Postmaster, Process};
+use howdah_postgres::promote::receivers;
+use howdah_postgres::sql::{SqlError, Target};
 use hyper::Method;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::peers::Client;
-use crate::postgres::Settings;
-use crate::postgres::process::{Postmaster, Process};
-use crate::postgres::promote::receivers;
-use crate::postgres::sql::{SqlError, Target};
+pub(super) use howdah_member::agent::leadership::leader_monitor::SilentConnection;
 
 /// How long to watch for incoming messages. A leader that writes sends one within this time.
 const MESSAGE_TIMEOUT: Duration = Duration::from_millis(400);

@@ -11,25 +11,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
-use tokio_postgres::error::SqlState;
-
-use crate::clock;
-use crate::cluster::{self, Cluster};
-use crate::config::dynamic::{ClusterType, SlotKind};
-use crate::ha::decision::Job;
-use crate::ha::observation::{JobView, Observation, Position, Upstream};
-use crate::postgres::observe::Slot;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::wal::logical::{self, Readiness, SlotCheck};
-use crate::postgres::wal::older_wal;
-use crate::postgres::wal::slots::{carry_out, clear_xmin};
-use crate::postgres::{Settings, files::conninfo, files::params};
-use crate::slots::{
+use howdah_config::dynamic::{ClusterType, SlotKind};
+use howdah_core::cluster::{self, Cluster};
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::{JobView, Observation, Position, Upstream};
+use howdah_core::slots::{
     self, IgnoreSlot, LogicalSlot, PlanInputs, PresentSlot, SlotAction, SlotInputs, SlotMember,
 };
-use crate::types::{Lsn, MemberName, PgVersion, Timeline};
-use crate::view::node::PgTimestamp;
+use howdah_core::types::{Lsn, MemberName, PgVersion, Timeline};
+use howdah_postgres::Settings;
+use howdah_postgres::files::{conninfo, params};
+use howdah_postgres::inspection::observe::Slot;
+use howdah_postgres::sql::{Session, SqlError, Target};
+use howdah_postgres::wal::logical::{self, Readiness, SlotCheck};
+use howdah_postgres::wal::older_wal;
+use howdah_postgres::wal::slots::{carry_out, clear_xmin};
+use howdah_support::clock;
+use howdah_view::node::PgTimestamp;
+use tokio::task::JoinHandle;
+use tokio_postgres::error::SqlState;
 
 use super::plan::address_of;
 use crate::host::blocking_worker::BlockingWorker;
@@ -100,7 +100,7 @@ impl Slots {
         &self.missing
     }
 
-    /// See [`crate::ha::observation::Local::lacking_slots`].
+    /// See [`howdah_core::ha::observation::Local::lacking_slots`].
     pub(in crate::host) fn lacking(&self) -> Option<usize> {
         self.lacking
     }
@@ -288,7 +288,7 @@ impl Host {
 
         let is_leader = agent.lead.is_held();
         // Until the histories are known to agree, this server may be on a different timeline with the same number as the leader's.
-        let proven = is_leader || crate::ha::shares_history(obs, &agent.memory, cluster);
+        let proven = is_leader || howdah_core::ha::shares_history(obs, &agent.memory, cluster);
         let mine = position.timeline().filter(|_| proven);
         let members = self.slot_members(agent, cluster, mine);
         let promised = given
@@ -313,7 +313,7 @@ impl Host {
             is_leader,
             leader,
             nofailover: agent.tags.never_leads(),
-            may_confirm: crate::ha::may_confirm_commits(obs),
+            may_confirm: howdah_core::ha::may_confirm_commits(obs),
             members: &members,
             use_slots: agent.settings.use_slots,
             retain: !self.dynamic.member_slots_ttl.is_zero(),

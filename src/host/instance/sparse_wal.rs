@@ -6,12 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::ha::observation::Upstream;
+use howdah_core::types::Role;
+use howdah_support::clock;
+
 use super::Instance;
 use super::plan::{StartAs, WAL_INIT_ZERO};
-use crate::clock;
-use crate::ha::observation::Upstream;
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
-use crate::types::Role;
 
 /// How long `wal_init_zero` stays off. For a slower promotion the gain is negligible.
 const SPARSE_WAL_DURATION: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Tells a leader that is stuck from one that is busy, for [`crate::leader_failure`].
+//! Tells a leader that is stuck from one that is busy, for [`howdah_core::leader_failure`].
 //!
 //! The time of a commit would be no test, because healthy disks take seconds beside a backup. A server counts as stuck only if nothing that it waits
 //! for does any work. In every doubt it counts as busy, and the longer limits apply. No look writes WAL.
@@ -14,14 +14,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use howdah_core::leader_failure::LeaderFailure;
+use howdah_core::types::Moment;
 use howdah_member::agent::leadership::stall_monitor::{Finding, Probe};
 use howdah_member::dcs::DiskTrouble;
+use howdah_postgres::process::{self, Postmaster};
 
 use super::plan::Plan;
 use crate::host::blocking_worker::BlockingWorker;
-use crate::leader_failure::LeaderFailure;
-use crate::postgres::process::{self, Postmaster};
-use crate::types::Moment;
 use database::DatabaseCheck;
 use volumes::Volumes;
 use wal_progress::{Beat, WalProgress};

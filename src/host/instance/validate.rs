@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::Dynamic;
+use howdah_core::ha::observation::Upstream;
+use howdah_core::types::{PgVersion, Role};
+use howdah_postgres::files::params::Parameters;
+use howdah_postgres::files::validate;
+use howdah_postgres::files::version_rules::{self, Validity};
+use howdah_postgres::files::write::Recovery;
+use howdah_postgres::process::binaries::ToolError;
 use serde_json::{Map, Value};
-
-use crate::config::Dynamic;
-use crate::ha::observation::Upstream;
-use crate::postgres::files::params::Parameters;
-use crate::postgres::files::validate;
-use crate::postgres::files::version_rules::{self, Validity};
-use crate::postgres::files::write::Recovery;
-use crate::postgres::process::binaries::ToolError;
-use crate::types::{PgVersion, Role};
 
 use super::effective::Effective;
 use super::plan::{Plan, StartAs};

@@ -3,17 +3,19 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::cluster::{HistoryEntry, Waypoint};
-use crate::ha::observation::{Damage, Observation, Position, Process};
+use howdah_core::cluster::{HistoryEntry, Waypoint};
+use howdah_core::ha;
+use howdah_core::ha::observation::{Damage, Observation, Position, Process};
+use howdah_core::mutex::lock;
+use howdah_core::types::{Lsn, ReplicationState, Timeline};
+use howdah_core::wal::replayed::{Overwritten, Replayed};
+use howdah_postgres::directory::unusable;
+use howdah_postgres::server::skipped_history;
+use howdah_postgres::wal::content::LocalWal;
+use howdah_postgres::wal::records;
+use howdah_support::clock;
+
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
-use crate::mutex::lock;
-use crate::postgres::directory::unusable;
-use crate::postgres::skipped_history;
-use crate::postgres::wal::content::LocalWal;
-use crate::postgres::wal::records;
-use crate::types::{Lsn, ReplicationState, Timeline};
-use crate::wal::replayed::{Overwritten, Replayed};
-use crate::{clock, ha};
 
 /// The last WAL that the standby has replayed. The job that starts a standby sets it first.
 pub(in crate::host) type LastReplayed = Arc<Mutex<Option<Replayed>>>;
@@ -40,7 +42,7 @@ impl Host {
         self.instance.blocking_worker.run(limit, working).await.ok()
     }
 
-    /// See [`crate::ha::observation::Local::lacks`].
+    /// See [`howdah_core::ha::observation::Local::lacks`].
     pub(in crate::host) async fn lacked_waypoint(
         &mut self,
         agent: &Agent,

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use howdah_config::value::parse_bool;
+use howdah_core::cluster::Unarchived;
+use howdah_core::ha::observation::ControlState;
+use howdah_postgres::control;
+use howdah_postgres::wal::archive::{self, LastSegment};
+use howdah_postgres::wal::content::LocalWal;
+use howdah_postgres::wal::spool::Spool;
 use serde_json::Value;
-
-use crate::cluster::Unarchived;
-use crate::config::value::parse_bool;
-use crate::ha::observation::ControlState;
-use crate::postgres::control;
-use crate::postgres::wal::archive::{self, LastSegment};
-use crate::postgres::wal::content::LocalWal;
-use crate::postgres::wal::spool::Spool;
 
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext};
 

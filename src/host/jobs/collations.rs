@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use anyhow::bail;
-
-use crate::host::instance::plan::StartAs;
-use crate::host::job::Reporter;
-use crate::postgres::collations::{self, Occasion, RebuildError};
-use crate::postgres::provision::PrivateServer;
-use crate::postgres::stop::{self, Mode};
+use howdah_postgres::creation::provision::PrivateServer;
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::upkeep::collations::{self, Occasion, RebuildError};
 
 use super::JobContext;
+use crate::host::instance::plan::StartAs;
+use crate::host::job::Reporter;
 
 impl JobContext {
     pub(super) async fn rebuild_before_first_client(

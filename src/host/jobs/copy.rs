@@ -3,21 +3,20 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use howdah_core::ha::decision::ReplaceReason;
+use howdah_core::ha::observation::{Divergence, JobEnd, Upstream};
+use howdah_postgres::creation::clone::{self, CloneRequest};
+use howdah_postgres::directory::{self, Removal};
+use howdah_postgres::files::conninfo::Conninfo;
+use howdah_postgres::files::write;
+use howdah_postgres::server::stop::Mode;
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_postgres::{control, operations};
 
-use crate::ha::decision::ReplaceReason;
-use crate::ha::observation::{Divergence, JobEnd, Upstream};
+use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
 use crate::host::instance::callbacks::CallbackState;
 use crate::host::instance::plan::{StartAs, address_of};
 use crate::host::job::{Ended, Reporter};
-use crate::postgres::clone::{self, CloneRequest};
-use crate::postgres::directory::{self, Removal};
-use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::files::write;
-use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::stop::Mode;
-use crate::postgres::{control, operations};
-
-use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
 
 impl JobContext {
     pub(super) async fn copy_from(

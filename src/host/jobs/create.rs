@@ -6,33 +6,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_backup::restore::end_of_archive;
+use howdah_config::sample::FIXME;
+use howdah_config::server_files;
+use howdah_core::ha::observation::JobEnd;
+use howdah_moving::import::Findings;
+use howdah_postgres::creation::{bootstrap, provision, scripts};
+use howdah_postgres::declared::Occasion;
+use howdah_postgres::files::params::{Parameters, PendingRestart};
+use howdah_postgres::files::write;
+use howdah_postgres::process::start::Output;
+use howdah_postgres::server::needs::Needs;
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::sql::Target;
+use howdah_postgres::upkeep::copies;
+use howdah_postgres::{Credentials, LocalHost, Settings, directory, operations, process};
 use serde_json::Value;
 
+use super::JobContext;
 use super::opening::InitialContents;
 use super::restore::DataOrigin;
-use crate::backup::restore::end_of_archive;
-use crate::config::sample::FIXME;
-use crate::config::server_files;
-use crate::ha::observation::JobEnd;
 use crate::host::instance::plan::{Layout, Restored, StartAs};
 use crate::host::instance::server_files::ServerFiles;
 use crate::host::job::Ended;
-use crate::postgres::copies;
-use crate::postgres::declared::Occasion;
-use crate::postgres::directory;
-use crate::postgres::files::params::{Parameters, PendingRestart};
-use crate::postgres::needs::Needs;
-use crate::postgres::operations;
-use crate::postgres::process;
-use crate::postgres::process::start::Output;
-use crate::postgres::provision;
-use crate::postgres::scripts;
-use crate::postgres::sql::Target;
-use crate::postgres::stop::{self, Mode};
-use crate::postgres::{Credentials, LocalHost, Settings, bootstrap, files::write};
-use howdah_moving::import::Findings;
-
-use super::JobContext;
 
 impl JobContext {
     pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
@@ -309,7 +305,7 @@ impl JobContext {
         let restored = Restored {
             keep: section
                 .get("keep_existing_recovery_conf")
-                .is_some_and(|value| crate::config::value::parse_bool(value) == Some(true)),
+                .is_some_and(|value| howdah_config::value::parse_bool(value) == Some(true)),
             recovery_conf: recovery_conf.filter(|settings| !settings.is_empty()),
             local_addresses: local_addresses(settings).await,
         };

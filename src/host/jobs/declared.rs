@@ -1,10 +1,10 @@
 //! Gives a new cluster its declared roles and databases.
 
 use anyhow::{Context as _, bail};
+use howdah_postgres::Settings;
+use howdah_postgres::declared::{Occasion, Run};
 
 use super::JobContext;
-use crate::postgres::Settings;
-use crate::postgres::declared::{Occasion, Run};
 
 impl JobContext {
     /// A new cluster would be ready without the entries that are skipped.

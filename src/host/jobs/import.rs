@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use howdah_config::Dynamic;
+use howdah_core::ha::observation::Upstream;
 use howdah_member::task::ViewReceiver;
 use howdah_moving::import::{Findings, NewCluster};
 
 use super::JobContext;
-use crate::config::Dynamic;
-use crate::ha::observation::Upstream;
 use crate::host::instance::effective::Effective;
 use crate::host::instance::plan::address_of;
 use crate::host::job::{Ended, Reporter};

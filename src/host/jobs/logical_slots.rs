@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_core::ha::observation::{JobEnd, Upstream};
+use howdah_postgres::control;
+use howdah_postgres::process::hooks::Event;
+use howdah_postgres::server::stop::Mode;
+use howdah_postgres::wal::slot_copy;
 
-use crate::ha::observation::{JobEnd, Upstream};
+use super::{JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
 use crate::host::instance::callbacks::CallbackState;
 use crate::host::instance::plan::{StartAs, address_of};
 use crate::host::job::Ended;
-use crate::postgres::control;
-use crate::postgres::process::hooks::Event;
-use crate::postgres::stop::Mode;
-use crate::postgres::wal::slot_copy;
-
-use super::{JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
 
 /// How long reading the leader's slots and replaying up to their positions may take.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);

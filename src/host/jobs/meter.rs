@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::clock;
-use crate::host::job::Reporter;
-use crate::postgres::control;
-use crate::postgres::wal::recovery::Recovery;
+use howdah_postgres::control;
+use howdah_postgres::wal::recovery::Recovery;
+use howdah_support::clock;
 
 use super::JobContext;
+use crate::host::job::Reporter;
 
 /// The pause between two reports. The first comes after as long, so that a quick job pays nothing for it.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-
-use crate::host::instance::plan::StartAs;
-use crate::postgres::declared::Occasion;
-use crate::postgres::directory::{self, FillMethod};
-use crate::postgres::files::params::PendingRestart;
-use crate::postgres::provision::{self, PrivateServer};
-use crate::postgres::stop::{self, Mode};
-use crate::postgres::{Settings, citus, pooler};
+use howdah_postgres::Settings;
+use howdah_postgres::creation::citus;
+use howdah_postgres::creation::provision::{self, PrivateServer};
+use howdah_postgres::declared::Occasion;
+use howdah_postgres::directory::{self, FillMethod};
+use howdah_postgres::files::params::PendingRestart;
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::upkeep::pooler;
 
 use super::JobContext;
+use crate::host::instance::plan::StartAs;
 
 /// The SQLSTATE class of logins that the access rules or a password refuse.
 const REFUSED_LOGIN: &str = "28";

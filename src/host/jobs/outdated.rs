@@ -4,18 +4,17 @@
 use std::time::Duration;
 
 use anyhow::bail;
-
-use crate::ha::observation::{ControlState, Upstream};
-use crate::host::instance::plan::StartAs;
-use crate::postgres::comparison;
-use crate::postgres::control::{self, wal_file};
-use crate::postgres::directory::former_primary;
-use crate::postgres::files::write;
-use crate::postgres::upgrade::marks;
-use crate::postgres::wal::{self, archive};
-use crate::types::Timeline;
+use howdah_core::ha::observation::{ControlState, Upstream};
+use howdah_core::types::Timeline;
+use howdah_postgres::comparison;
+use howdah_postgres::control::{self, wal_file};
+use howdah_postgres::directory::former_primary;
+use howdah_postgres::files::write;
+use howdah_postgres::upgrade::marks;
+use howdah_postgres::wal::{self, archive};
 
 use super::JobContext;
+use crate::host::instance::plan::StartAs;
 
 /// An archive that is away must not keep the primary down.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::clock;
-use crate::host::job::Reporter;
-use crate::host::tasks::prewarm;
-use crate::postgres::drain;
-use crate::postgres::sql::{SqlError, Target};
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_postgres::upkeep::drain;
+use howdah_support::clock;
 
 use super::JobContext;
+use crate::host::job::Reporter;
+use crate::host::tasks::prewarm;
 
 /// How long the preparation may take, unless a supervisor is waiting to kill this process.
 pub(super) const PREPARATION_TIMEOUT: Duration = Duration::from_secs(60);

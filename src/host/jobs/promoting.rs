@@ -3,25 +3,22 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, anyhow, bail};
+use howdah_backup::options::is_fetch;
+use howdah_core::ha::observation::{Divergence, JobEnd, Upstream};
+use howdah_postgres::control;
+use howdah_postgres::directory::{self, promotion};
+use howdah_postgres::files::promotion_deadline;
+use howdah_postgres::files::write::{self, Recovery};
+use howdah_postgres::process::{self, Postmaster, hooks};
+use howdah_postgres::promote::{self, Promoted};
+use howdah_postgres::server::{conflicts, skipped_history};
+use howdah_postgres::wal::{recycled, silent_archive};
 
-use crate::backup::options::is_fetch;
-use crate::ha::observation::{Divergence, JobEnd, Upstream};
+use super::JobContext;
 use crate::host::citus::event_queue::Phase;
 use crate::host::instance::callbacks::CallbackState;
 use crate::host::instance::plan::StartAs;
 use crate::host::job::{Ended, Reporter};
-use crate::postgres::conflicts;
-use crate::postgres::control;
-use crate::postgres::directory::{self, promotion};
-use crate::postgres::files::promotion_deadline;
-use crate::postgres::files::write::Recovery;
-use crate::postgres::process::{self, Postmaster};
-use crate::postgres::promote::{self, Promoted};
-use crate::postgres::skipped_history;
-use crate::postgres::wal::{recycled, silent_archive};
-use crate::postgres::{files::write, process::hooks};
-
-use super::JobContext;
 
 /// How long the archive may take to supply a few small history files after a promotion.
 const HISTORY_FETCH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-
-use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
-use crate::host::instance::callbacks::CallbackState;
-use crate::host::instance::plan::{StartAs, address_of};
-use crate::host::job::{Ended, Reporter};
-use crate::postgres::comparison::{self, Relation, Server};
-use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::files::write;
-use crate::postgres::rewind::{self, Obstacle, RewindError, RewindRequest};
-use crate::postgres::stop::{self, Mode};
-use crate::postgres::wal::history;
-use crate::postgres::wal::missing_wal::{self, MissingWal};
-use crate::postgres::{clone, directory, operations};
+use howdah_core::ha::observation::{Divergence, JobEnd, Source, Upstream};
+use howdah_postgres::comparison::{self, Relation, Server};
+use howdah_postgres::creation::clone;
+use howdah_postgres::files::conninfo::Conninfo;
+use howdah_postgres::files::write;
+use howdah_postgres::rewind::{self, Obstacle, RewindError, RewindRequest};
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::wal::history;
+use howdah_postgres::wal::missing_wal::{self, MissingWal};
+use howdah_postgres::{directory, operations};
 
 use super::meter::metered;
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
+use crate::host::instance::callbacks::CallbackState;
+use crate::host::instance::plan::{StartAs, address_of};
+use crate::host::job::{Ended, Reporter};
 
 /// WAL that the archive has not supplied after this many further attempts counts as gone, so that the member is cloned again.
 const ARCHIVE_RETRIES: u32 = 3;

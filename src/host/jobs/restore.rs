@@ -3,21 +3,21 @@
 mod access;
 
 use anyhow::bail;
+use howdah_backup::restore::new_cluster::{self, NewCluster, Recovered, Restored};
+use howdah_backup::restore::undo;
+use howdah_config::dynamic::{self, Dynamic};
+use howdah_config::restore::Restore;
+use howdah_core::ha::observation::JobEnd;
+use howdah_core::types::PgVersion;
 use howdah_member::task::ViewReceiver;
+use howdah_postgres::files::params::PendingRestart;
+use howdah_postgres::operations;
+use howdah_postgres::process::Postmaster;
 use serde_json::{Map, Value};
 
 use super::JobContext;
-use crate::backup::restore::new_cluster::{self, NewCluster, Recovered, Restored};
-use crate::backup::restore::undo;
-use crate::config::dynamic::{self, Dynamic};
-use crate::config::restore::Restore;
-use crate::ha::observation::JobEnd;
 use crate::host::instance::effective::Effective;
 use crate::host::job::Ended;
-use crate::postgres::files::params::PendingRestart;
-use crate::postgres::operations;
-use crate::postgres::process::Postmaster;
-use crate::types::PgVersion;
 
 /// Where the data of a new cluster came from.
 #[derive(Debug, Clone, Copy)]

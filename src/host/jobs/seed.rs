@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backup::options::Address;
-use crate::backup::pgbackrest;
-use crate::backup::repository::scan::ClusterFacts;
-use crate::backup::restore::choice::{self, Leader};
-use crate::backup::restore::source;
-use crate::backup::task::{REPLICA_METHOD, role};
-use crate::ha::observation::Upstream;
-use crate::host::instance::plan::address_of;
-use crate::postgres::clone::{CustomMethod, Method};
-use crate::postgres::sql::Target;
+use howdah_backup::options::Address;
+use howdah_backup::pgbackrest;
+use howdah_backup::repository::scan::ClusterFacts;
+use howdah_backup::restore::choice::{self, Leader};
+use howdah_backup::restore::source;
+use howdah_backup::task::{REPLICA_METHOD, role};
+use howdah_core::ha::observation::Upstream;
+use howdah_postgres::creation::clone::{CustomMethod, Method};
+use howdah_postgres::sql::Target;
 
 use super::JobContext;
+use crate::host::instance::plan::address_of;
 
 /// How long the leader may take to report its position.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-
-use crate::ha::observation::Upstream;
-use crate::host::instance::plan::address_of;
-use crate::postgres::files::introspect;
-use crate::postgres::majors;
-use crate::postgres::sql::{SqlError, Target};
-use crate::types::PgVersion;
+use howdah_core::ha::observation::Upstream;
+use howdah_core::types::PgVersion;
+use howdah_postgres::files::introspect;
+use howdah_postgres::server::majors;
+use howdah_postgres::sql::{SqlError, Target};
 
 use super::JobContext;
+use crate::host::instance::plan::address_of;
 
 impl JobContext {
     /// Returns a copy of this `JobContext` with the binaries that match the source. Returns `None` if the present ones match, or if the source does not

@@ -4,20 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-
-use crate::clock;
-use crate::ha::decision::{StopMode, StopPurpose};
-use crate::ha::observation::{JobEnd, ShutdownEnd};
-use crate::host::citus::event_queue::Phase;
-use crate::postgres::control::{self, ControlData, ShutdownPositions};
-use crate::postgres::drain;
-use crate::postgres::process::{Postmaster, hooks};
-
-use crate::postgres::stop::{self, Hooks, Mode};
-use crate::postgres::wal::consumers::{self, Consumers};
+use howdah_core::ha::decision::{StopMode, StopPurpose};
+use howdah_core::ha::observation::{JobEnd, ShutdownEnd};
+use howdah_postgres::control::{self, ControlData, ShutdownPositions};
+use howdah_postgres::process::{Postmaster, hooks};
+use howdah_postgres::server::stop::{self, Hooks, Mode};
+use howdah_postgres::upkeep::drain;
+use howdah_postgres::wal::consumers::{self, Consumers};
+use howdah_support::clock;
 
 use super::preparing::PREPARATION_TIMEOUT;
 use super::{JobContext, SessionShutdown};
+use crate::host::citus::event_queue::Phase;
 use crate::host::instance::callbacks::CallbackState;
 use crate::host::job::{Ended, Reporter};
 
@@ -198,7 +196,7 @@ impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
             }
         }
         if self.settles_slots
-            && let Err(error) = crate::postgres::upgrade::slots::settle(work.settings()).await
+            && let Err(error) = howdah_postgres::upgrade::slots::settle(work.settings()).await
         {
             tracing::warn!("cannot wait for the consumers of logical slots: {error:#}");
         }

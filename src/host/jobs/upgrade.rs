@@ -4,24 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-
-use crate::clock;
-use crate::ha::decision::ReplaceReason;
-use crate::ha::observation::Upstream;
-use crate::ha::observation::{Divergence, JobEnd};
-use crate::host::instance::callbacks::CallbackState;
-use crate::host::instance::plan::{StartAs, address_of};
-use crate::postgres::directory::exchange::Replacement;
-use crate::postgres::files::write;
-use crate::postgres::sql::Target;
-use crate::postgres::stop::Mode;
-use crate::postgres::upgrade::standby::{self, Manifest, Origin};
-use crate::postgres::upgrade::{Prepared, marks, slots};
-use crate::postgres::wal::archive;
-use crate::postgres::{control, operations};
-use crate::support::causes;
+use howdah_core::ha::decision::ReplaceReason;
+use howdah_core::ha::observation::{Divergence, JobEnd, Upstream};
+use howdah_postgres::directory::exchange::Replacement;
+use howdah_postgres::files::write;
+use howdah_postgres::server::stop::Mode;
+use howdah_postgres::sql::Target;
+use howdah_postgres::upgrade::standby::{self, Manifest, Origin};
+use howdah_postgres::upgrade::{Prepared, marks, slots};
+use howdah_postgres::wal::archive;
+use howdah_postgres::{control, operations};
+use howdah_support::{causes, clock};
 
 use super::{Ended, JobContext, Reporter, SessionShutdown};
+use crate::host::instance::callbacks::CallbackState;
+use crate::host::instance::plan::{StartAs, address_of};
 
 /// How long the archive may take to accept at least one more segment before the upgrade. Writes are down meanwhile, and the archive was up to date
 /// before.
@@ -210,7 +207,7 @@ impl JobContext {
 
     /// The bytes per second to which `max-rate` limits a clone.
     fn clone_rate(&self) -> Option<u64> {
-        let (options, _) = crate::postgres::files::options::parse(
+        let (options, _) = howdah_postgres::files::options::parse(
             "pg_basebackup",
             &self.plan.effective.basebackup,
             &[],

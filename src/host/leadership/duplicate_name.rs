@@ -1,7 +1,7 @@
 //! Takes over what the previous process with this member's name had published.
 
-use crate::cluster::Member;
-use crate::view::restart::ScheduledRestart;
+use howdah_core::cluster::Member;
+use howdah_view::restart::ScheduledRestart;
 
 /// Returns the scheduled restart in a member document. It outlives the agent that accepted it (spec/ha.md §24).
 pub(in crate::host) fn published_restart(member: &Member) -> Option<ScheduledRestart> {

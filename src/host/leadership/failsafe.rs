@@ -1,9 +1,8 @@
 //! Takes failsafe requests out of the API's commands, because they must be answered even while the loop waits for the store.
 
 use howdah_member::agent::Responder;
+use howdah_view::node::{Command, CommandReceiver};
 use tokio::sync::mpsc;
-
-use crate::view::node::{Command, CommandReceiver};
 
 /// Spawns the task that answers failsafe requests and releases. It forwards all other commands to the returned receiver.
 pub(in crate::host) fn spawn_responder(

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::types::Lsn;
+use howdah_postgres::Settings;
+use howdah_postgres::process::{Postmaster, Process};
+use howdah_postgres::sql::{Session, Target};
 use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
 use crate::host::{Agent, Host};
-use crate::postgres::Settings;
-use crate::postgres::process::{Postmaster, Process};
-use crate::postgres::sql::{Session, Target};
 
 /// How soon a commit that begins to wait is frozen.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -40,7 +41,7 @@ fn is_waiting(title: &str) -> bool {
     let position = title
         .rsplit_once(" waiting for ")
         .map(|(_, rest)| rest.trim_end_matches(['\0', ' ']));
-    position.is_some_and(|it| it.parse::<crate::types::Lsn>().is_ok())
+    position.is_some_and(|it| it.parse::<Lsn>().is_ok())
 }
 
 /// The waiting sessions according to the server, for when `update_process_title` is off.

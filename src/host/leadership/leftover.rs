@@ -2,20 +2,17 @@
 
 use std::time::Duration;
 
+use howdah_config::dynamic::CACHE_FILE;
 use howdah_member::server::LeftServer;
-
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::stop::{self, Mode};
-use crate::postgres::{Settings, directory};
+use howdah_postgres::process::pidfile::{self, Found};
+use howdah_postgres::server::stop::{self, Mode};
+use howdah_postgres::{Settings, directory};
 
 pub(in crate::host) struct LocalServer<'a>(pub(in crate::host) &'a Settings);
 
 impl LeftServer for LocalServer<'_> {
     fn was_in_a_cluster(&self) -> bool {
-        self.0
-            .data_dir
-            .join(crate::config::dynamic::CACHE_FILE)
-            .exists()
+        self.0.data_dir.join(CACHE_FILE).exists()
     }
 
     fn runs(&self) -> bool {

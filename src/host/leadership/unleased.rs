@@ -4,15 +4,16 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use howdah_core::ha::observation::{Observation, Outcome, Position, PrimaryProbe};
+use howdah_core::types::Lsn;
 use howdah_member::peers::Address;
+use howdah_peers::Client;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::wal::records::{self, Kind};
 use hyper::Method;
 use tokio::net::{TcpStream, lookup_host};
 
-use crate::ha::observation::{Observation, Outcome, Position, PrimaryProbe};
 use crate::host::{Agent, Host};
-use crate::peers::Client;
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::wal::records::{self, Kind};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -49,7 +50,7 @@ impl Host {
                 ..
             }) => {
                 // Any record after the replayed one would be read too.
-                let limit = crate::types::Lsn(replayed.0 + 1);
+                let limit = Lsn(replayed.0 + 1);
                 let reading = move |wal| records::end_near(&wal, limit);
                 self.with_wal(agent, timeline, reading)
                     .await

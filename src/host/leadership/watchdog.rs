@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::config::{self, WatchdogMode};
+use howdah_config::{Watchdog, WatchdogMode};
+
 use crate::host::watchdog::{Kind, Rules};
 
 /// Returns the device's rules under these settings, or `None` if the watchdog is off.
 pub(in crate::host) fn rules(
-    watchdog: &config::Watchdog,
+    watchdog: &Watchdog,
     ttl: Duration,
     loop_wait: Duration,
 ) -> Option<Rules> {
@@ -30,7 +31,7 @@ mod tests {
     }
 
     fn with(mode: WatchdogMode, safety_margin: i64, ttl: u64, loop_wait: u64) -> Option<Rules> {
-        let watchdog = config::Watchdog {
+        let watchdog = howdah_config::Watchdog {
             mode,
             device: "/dev/watchdog".into(),
             safety_margin,

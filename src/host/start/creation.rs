@@ -4,19 +4,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use howdah_backup::repository::unmounted;
+use howdah_backup::restore::lost_cluster;
+use howdah_config::Config;
+use howdah_config::dynamic::{CACHE_FILE, Dynamic};
+use howdah_core::cluster::Initialize;
+use howdah_core::member_state::Data;
+use howdah_member::dcs::Freshness;
 use howdah_member::roll_call::Roll;
+use howdah_postgres::Settings;
+use howdah_postgres::directory::membership;
+use howdah_postgres::process::pidfile::{self, Found};
+use howdah_stores::Store;
 use tokio::task::spawn_blocking;
-
-use crate::backup::repository::unmounted;
-use crate::backup::restore::lost_cluster;
-use crate::cluster::Initialize;
-use crate::config::Config;
-use crate::config::dynamic::{CACHE_FILE, Dynamic};
-use crate::member_state::Data;
-use crate::postgres::Settings;
-use crate::postgres::directory::membership;
-use crate::postgres::process::pidfile::{self, Found};
-use crate::stores::{Freshness, Store};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
+use howdah_config::Config;
+use howdah_core::ha::observation::FormerStore;
+use howdah_member::agent::other_store::StoreCheck;
+use howdah_postgres::upkeep::drain::HeldSorter;
+use howdah_stores::Store;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 
 use super::{InitialSettings, OpenApi, unless_stopped};
-use crate::backup;
-use crate::config::Config;
-use crate::ha::observation::FormerStore;
 use crate::host::tasks::{
     self, citus::Citus, custody::Custody, declared::Declarations, membership::Membership,
     variables::Variables,
 };
 use crate::host::{Signals, TaskSettings};
-use crate::stores::Store;
-use howdah_member::agent::other_store::StoreCheck;
 
 /// The tasks that the loop talks to, and what they have found at their start.
 pub(super) struct Started {
@@ -79,7 +79,7 @@ pub(super) async fn start(
         context.clone(),
         store.clone(),
     ));
-    spawn_local(crate::clients::router::loopback::confirm_reloads(
+    spawn_local(howdah_router::loopback::confirm_reloads(
         Arc::new(config.clone()),
         context.settings.clone(),
     ));
@@ -100,12 +100,12 @@ pub(super) async fn start(
     ));
     let upgrades = tasks::upgrade::start(context.clone(), configured);
     if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {
-        spawn_local(backup::task::followed_stanza::watch(
+        spawn_local(howdah_backup::task::followed_stanza::watch(
             followed,
             for_backups.clone(),
         ));
     }
-    let backups = backup::task::start(for_backups, store.clone(), backup_config);
+    let backups = howdah_backup::task::start(for_backups, store.clone(), backup_config);
     view.send_modify(|view| {
         let mut next = (**view).clone();
         next.live = Some(live);
@@ -123,7 +123,7 @@ pub(super) async fn start(
             backup,
             pooler,
             declared,
-            held_sorter: crate::postgres::drain::HeldSorter::default(),
+            held_sorter: HeldSorter::default(),
             parameters,
         },
         citus,

@@ -3,18 +3,21 @@
 use std::path::Path;
 
 use anyhow::bail;
-
-use crate::config::{self, Config, Environment as _, env, server_files};
-use crate::postgres::directory::{self, Contents, misplaced};
-use crate::postgres::files::write;
-use crate::postgres::{Settings, collations, scripts};
+use howdah_config::{
+    Config, Environment as _, IN_CONTAINER, ProcessEnvironment, env, server_files,
+};
+use howdah_postgres::Settings;
+use howdah_postgres::creation::scripts;
+use howdah_postgres::directory::{self, Contents, misplaced};
+use howdah_postgres::files::write;
+use howdah_postgres::upkeep::collations;
 
 /// Blocking. Fails if a new cluster would hide the user's data, or be one of several that were meant to be one.
 pub(super) fn examine(config: &Config, settings: &Settings) -> anyhow::Result<()> {
     let (data_dir, bootstrap) = (&config.postgresql.data_dir, &config.bootstrap);
     misplaced::check(data_dir, env::VOLUME.as_ref())?;
-    let variables = config::ProcessEnvironment.variables();
-    let is_image = variables.contains_key(config::IN_CONTAINER);
+    let variables = ProcessEnvironment.variables();
+    let is_image = variables.contains_key(IN_CONTAINER);
     if is_image
         && data_dir.starts_with(env::VOLUME)
         && config.local_postgresql("data_dir").is_none()

@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::clock;
-use crate::config::server_files;
-use crate::config::value::parse_bool_text;
-use crate::host::FILE_IO_TIMEOUT;
-use crate::host::blocking_worker::BlockingWorker;
-use crate::postgres::Settings;
-use crate::postgres::process::{self, pidfile};
-use crate::tls::pem::Fingerprint;
+use howdah_config::server_files;
+use howdah_config::value::parse_bool_text;
+use howdah_postgres::Settings;
+use howdah_postgres::process::{self, pidfile};
+use howdah_support::clock;
+use howdah_tls::pem::Fingerprint;
 
 use super::Context;
+use crate::host::FILE_IO_TIMEOUT;
+use crate::host::blocking_worker::BlockingWorker;
 
 const CHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(8);
 

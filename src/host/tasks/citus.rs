@@ -7,22 +7,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::cluster::Cluster;
+use howdah_core::ha::decision::{Job, StopPurpose};
+use howdah_core::ha::observation;
+use howdah_core::types::{MemberName, Moment, PgState, Role};
+use howdah_member::dcs::DcsError;
+use howdah_peers::{Client, Members};
+use howdah_postgres::sql::{Session, SqlError, Target};
+use howdah_stores::Store;
+use howdah_support::clock;
+use howdah_view::node::CitusEvent;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::config;
-use crate::ha::decision::{Job, StopPurpose};
-use crate::ha::observation;
+use super::Context;
 use crate::host::citus::event_queue::{Event, EventQueue, Next, Phase};
 use crate::host::citus::{self, Address, COORDINATOR, Change, Row};
-use crate::peers::{Client, Members};
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::stores::Store;
-use crate::types::{MemberName, Moment, PgState, Role};
-use crate::view::node::CitusEvent;
-
-use super::Context;
 use crate::host::{Agent, Host};
 
 /// How long the coordinator may take to answer an event for which it does not have to wait (spec/rest-api.md §15).
@@ -58,7 +57,7 @@ type EventRequest = (Event, Option<oneshot::Sender<()>>);
 impl Citus {
     /// Sets up this node's part. On a node of the coordinator's group, starts the task that maintains `pg_dist_node`.
     pub(in crate::host) fn start(
-        configured: &config::Citus,
+        configured: &howdah_config::Citus,
         me: &MemberName,
         store: &Store,
         context: Context,
@@ -93,7 +92,7 @@ impl Citus {
     /// A notifier that sends this node's events to the coordinator, or `None` in the coordinator's own group.
     pub(in crate::host) fn notifier(
         &self,
-        settings: &observation::Settings,
+        settings: &observation::HaSettings,
     ) -> Option<CoordinatorNotifier> {
         (self.group != COORDINATOR).then(|| CoordinatorNotifier {
             group: self.group,
@@ -571,7 +570,7 @@ impl CoordinatorTask {
 #[derive(Debug, thiserror::Error)]
 enum UpdateError {
     #[error("{0}")]
-    Store(#[from] crate::stores::DcsError),
+    Store(#[from] DcsError),
     #[error("{0}")]
     Sql(#[from] SqlError),
     #[error("{0} does not answer in time")]

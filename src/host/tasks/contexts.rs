@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use howdah_backup::FollowedStanza;
+use howdah_config::declared::Declared;
+use howdah_config::{Config, Dynamic};
+use howdah_core::ha::decision::Data;
+use howdah_core::types::Role;
 use howdah_member::task::ViewReceiver;
+use howdah_view::node::{Command, CommandSender, RestartOutcome, ViewSender};
 use tokio::sync::{oneshot, watch};
 
 use super::Context;
-use crate::backup::{self, FollowedStanza};
-use crate::config::declared::Declared;
-use crate::config::{Config, Dynamic};
-use crate::ha::decision::Data;
 use crate::host::instance::effective::Effective;
-use crate::types::Role;
-use crate::view::node::{Command, CommandSender, RestartOutcome, ViewSender};
 
 impl Context {
     pub(in crate::host) fn for_backups(
@@ -21,8 +21,8 @@ impl Context {
         view: &ViewSender,
         config: &Config,
         declared: watch::Receiver<Arc<Declared>>,
-    ) -> backup::Context {
-        backup::Context {
+    ) -> howdah_backup::Context {
+        howdah_backup::Context {
             view: ViewReceiver::new(self.view.clone()),
             settings: self.settings.clone(),
             client: self.client.clone(),
@@ -62,7 +62,7 @@ struct BackupHost {
 }
 
 #[async_trait]
-impl backup::Host for BackupHost {
+impl howdah_backup::Host for BackupHost {
     fn wake(&self) {
         wake(&self.commands);
     }

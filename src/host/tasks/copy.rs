@@ -4,13 +4,15 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use howdah_core::cluster::{Cluster, wire};
+use howdah_member::dcs::{Document, Expect, Freshness, Write};
+use howdah_postgres::Settings;
+use howdah_postgres::upkeep::copies;
+use howdah_stores::Store;
+use howdah_support::clock;
+use howdah_view::node::NodeView;
 
 use super::Context;
-use crate::clock;
-use crate::cluster::{Cluster, wire};
-use crate::postgres::{Settings, copies};
-use crate::stores::{Document, Expect, Freshness, Store, Write};
-use crate::view::node::NodeView;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The time that the loop gets to show the result of a step.

@@ -1,4 +1,4 @@
-//! Carries out the plan for unarchived WAL ([`crate::wal::custody`]) on the [spool](crate::postgres::wal::spool). The loop takes inventory at the end of
+//! Carries out the plan for unarchived WAL ([`howdah_core::wal::custody`]) on the [spool](howdah_postgres::wal::spool). The loop takes inventory at the end of
 //! each turn and hands a duty to the task, which copies, fetches and offers the segments.
 
 use std::collections::BTreeMap;
@@ -6,30 +6,29 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use howdah_backup::options::PROGRAM;
+use howdah_core::ha::observation::{Observation, Upstream};
+use howdah_core::types::{MemberName, PgState, PgVersion, Segment};
+use howdah_core::wal::custody::{
+    self, Action, Archived, Change, Duty, Keeper, Outcome, Place, Planner, Question, Report,
+    Situation, WalInventory,
+};
+use howdah_postgres::Settings;
+use howdah_postgres::files::conninfo;
+use howdah_postgres::process::output::in_message;
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::content::LocalWal;
+use howdah_postgres::wal::spool::{Remote, Spool};
+use howdah_postgres::wal::{archive, archiver};
+use howdah_support::threads::spawn_blocking_with;
+use howdah_support::{causes, clock};
+use howdah_view::node::NodeView;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Context;
-use crate::backup::options::PROGRAM;
-use crate::clock;
-use crate::ha::observation::{Observation, Upstream};
 use crate::host::log_dedup::LogDedup;
 use crate::host::{Agent, Host};
-use crate::postgres::Settings;
-use crate::postgres::files::conninfo;
-use crate::postgres::process::output::in_message;
-use crate::postgres::sql::Target;
-use crate::postgres::wal::content::LocalWal;
-use crate::postgres::wal::spool::{Remote, Spool};
-use crate::postgres::wal::{archive, archiver};
-use crate::support::causes;
-use crate::support::threads::spawn_blocking_with;
-use crate::types::{MemberName, PgState, PgVersion, Segment};
-use crate::view::node::NodeView;
-use crate::wal::custody::{
-    self, Action, Archived, Change, Duty, Keeper, Outcome, Place, Planner, Question, Report,
-    Situation, WalInventory,
-};
 
 /// How long a command may take for one segment.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);

@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use howdah_config::Config;
+use howdah_config::declared::Declared;
+use howdah_core::timestamps::PgTimestamp;
+use howdah_core::types::{MemberName, Moment, PgState};
+use howdah_postgres::Settings;
+use howdah_postgres::declared::{List, Memory, Occasion, Outcome, Run};
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_support::{causes, clock};
+use howdah_view::node::NodeView;
 use hyper::Method;
 use tokio::sync::watch;
 
 use super::Context;
-use crate::clock;
-use crate::config::Config;
-use crate::config::declared::Declared;
-use crate::postgres::Settings;
-use crate::postgres::declared::{List, Memory, Occasion, Outcome, Run};
-use crate::postgres::sql::{SqlError, Target};
-use crate::support::causes;
-use crate::types::{MemberName, Moment, PgState};
-use crate::view::node::NodeView;
 use file::File;
 
 /// The delay grows by this with every failure.
@@ -51,7 +51,7 @@ impl Hold {
             return Some(Hold::Unknown);
         };
         [
-            (crate::moving::is_closed(configuration), Hold::Move),
+            (howdah_core::moving::is_closed(configuration), Hold::Move),
             (view.settings.standby_cluster, Hold::Standby),
             (view.settings.pause, Hold::Pause),
         ]
@@ -61,7 +61,7 @@ impl Hold {
 }
 
 /// When the local server started, if it runs.
-fn started(view: &NodeView) -> Option<crate::timestamps::PgTimestamp> {
+fn started(view: &NodeView) -> Option<PgTimestamp> {
     let server = view
         .postgres
         .as_ref()
@@ -126,7 +126,7 @@ impl Declarations {
         context: &Context,
     ) -> Result<(), watch::error::RecvError> {
         let mut view = context.view.clone();
-        let mut last: Option<(crate::timestamps::PgTimestamp, Option<MemberName>)> = None;
+        let mut last: Option<(PgTimestamp, Option<MemberName>)> = None;
         loop {
             let occasion = |it: &NodeView| Some((started(it)?, leader(it)));
             let is_new = |it: &Arc<NodeView>| {
@@ -324,7 +324,7 @@ pub(in crate::host) async fn own_list(
     settings: &Settings,
 ) -> anyhow::Result<List> {
     let memory = std::mem::take(File::read(config).await.memory());
-    crate::postgres::declared::own_list(settings, config.bootstrap.declared.clone(), memory).await
+    howdah_postgres::declared::own_list(settings, config.bootstrap.declared.clone(), memory).await
 }
 
 /// What `check` says about this member's entries.

@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
+use howdah_config::defaults::Missing;
+use howdah_config::{Config, env};
+use howdah_core::cluster::{Cluster, wire};
+use howdah_core::types::PgState;
+use howdah_member::dcs::{Document, Expect, Refusal, Write};
+use howdah_postgres::Settings;
+use howdah_postgres::inspection::production::parameters_in_files;
+use howdah_postgres::sql::SqlError;
+use howdah_stores::Store;
+use howdah_support::clock;
+use howdah_view::node::NodeView;
 use serde_json::{Map, Value};
 
 use super::Context;
-use crate::clock;
-use crate::cluster::{Cluster, wire};
-use crate::config::defaults::Missing;
-use crate::config::{Config, env};
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::Settings;
-use crate::postgres::production::parameters_in_files;
-use crate::postgres::sql::SqlError;
-use crate::stores::{Document, Expect, Refusal, Store, Write};
-use crate::types::PgState;
-use crate::view::node::NodeView;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -73,7 +74,7 @@ pub(in crate::host) async fn keep_written(config: Config, context: Context, stor
         match write(&config, &seen, &context.settings(), &store).await {
             Ok(()) => checked = looked_at,
             Err(error) => {
-                let why = crate::support::causes::line(&error);
+                let why = howdah_support::causes::line(&error);
                 if logged.is_new_line(&why) {
                     tracing::warn!("cannot write the defaults that the cluster lacks yet: {why}");
                 }

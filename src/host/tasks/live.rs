@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use howdah_postgres::Settings;
+use howdah_postgres::inspection::observe::{Observer, SampleOptions};
+use howdah_view::node::{LiveStatus, PostgresStatus};
 use tokio::sync::{mpsc, oneshot, watch};
-
-use crate::postgres::Settings;
-use crate::postgres::observe::{Observer, SampleOptions};
-use crate::view::node::{LiveStatus, PostgresStatus};
 
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

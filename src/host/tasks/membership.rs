@@ -3,25 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use howdah_config::{Config, DcsSection, parent_of};
+use howdah_core::ha::is_store_in_use;
+use howdah_core::ha::observation::{FormerStore, Observation};
+use howdah_core::tunables::Tunables;
+use howdah_core::types::{MemberName, Moment};
 use howdah_member::agent::Agent;
 use howdah_member::agent::other_store::StoreCheck;
+use howdah_postgres::directory::membership;
+use howdah_stores::StoreDisk;
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Context;
-use crate::clock;
-use crate::config::{Config, DcsSection, parent_of};
-use crate::ha::is_store_in_use;
-use crate::ha::observation::{FormerStore, Observation};
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::directory::membership;
-use crate::stores::StoreDisk;
-use crate::support::threads::spawn_blocking_with;
-use crate::tunables::Tunables;
-use crate::types::{MemberName, Moment};
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct Record {
+struct MembershipRecord {
     scope: String,
     member: String,
     store: String,
@@ -42,14 +42,14 @@ struct Record {
     has_no_stale_copy: bool,
 }
 
-impl Record {
-    fn of(config: &Config, members: BTreeSet<String>) -> Record {
+impl MembershipRecord {
+    fn of(config: &Config, members: BTreeSet<String>) -> MembershipRecord {
         let store = match &config.dcs {
             // Exhibitor only finds ZooKeeper's servers.
             DcsSection::Exhibitor(_) => "zookeeper",
             other => other.name(),
         };
-        Record {
+        MembershipRecord {
             scope: config.scope.clone(),
             member: config.name.to_string(),
             store: store.to_owned(),
@@ -66,26 +66,26 @@ impl Record {
     }
 
     /// Returns `None` for a disk that was copied to another member or another cluster. Blocking.
-    fn read(config: &Config) -> Option<Record> {
+    fn read(config: &Config) -> Option<MembershipRecord> {
         let record = match membership::read(&config.postgresql.data_dir) {
             Some(text) => serde_json::from_str(&text).ok()?,
-            None => Record::of_embedded_store(config)?,
+            None => MembershipRecord::of_embedded_store(config)?,
         };
         (record.scope == config.scope && record.member == config.name.as_str()).then_some(record)
     }
 
     /// Earlier releases wrote no record, but the embedded store leaves its copy beside the data.
-    fn of_embedded_store(config: &Config) -> Option<Record> {
+    fn of_embedded_store(config: &Config) -> Option<MembershipRecord> {
         if matches!(config.dcs, DcsSection::Raft(_)) {
             return None;
         }
         let directory = parent_of(&config.postgresql.data_dir).join("raft");
-        let cluster = crate::stores::left_on_disk(&directory, &config.base_path())
+        let cluster = howdah_stores::left_on_disk(&directory, &config.base_path())
             .filter(|it| it.members.contains_key(&config.name))?;
         let members = cluster.members.keys().map(ToString::to_string).collect();
-        Some(Record {
+        Some(MembershipRecord {
             store: "raft".to_owned(),
-            ..Record::of(config, members)
+            ..MembershipRecord::of(config, members)
         })
     }
 
@@ -99,7 +99,7 @@ impl Record {
 pub(in crate::host) async fn set_stale_copy_aside(config: &Config) -> anyhow::Result<()> {
     let config = config.clone();
     tokio::task::spawn_blocking(move || {
-        let record = Record::read(&config).filter(|it| it.store != config.dcs.name() && !it.has_no_stale_copy);
+        let record = MembershipRecord::read(&config).filter(|it| it.store != config.dcs.name() && !it.has_no_stale_copy);
         let Some((disk, record)) = StoreDisk::of(&config).zip(record) else {
             return Ok(());
         };
@@ -107,7 +107,7 @@ pub(in crate::host) async fn set_stale_copy_aside(config: &Config) -> anyhow::Re
             let kept = disk.set_aside()?;
             tracing::warn!("the cluster has used {} since this member's copy of the embedded store, which is set aside as {}", record.store, kept.display());
         }
-        Ok(Record { has_no_stale_copy: true, ..record }.write(&config.postgresql.data_dir)?)
+        Ok(MembershipRecord { has_no_stale_copy: true, ..record }.write(&config.postgresql.data_dir)?)
     })
     .await?
 }
@@ -137,11 +137,11 @@ pub(in crate::host) async fn start(
     config: &Config,
     context: Context,
 ) -> (Membership, Option<FormerStore>, StoreCheck) {
-    let found = spawn_blocking_with(config, |config| Ok(Record::read(config)))
+    let found = spawn_blocking_with(config, |config| Ok(MembershipRecord::read(config)))
         .await
         .ok()
         .flatten();
-    let mut own = Record::of(
+    let mut own = MembershipRecord::of(
         config,
         found.iter().flat_map(|it| it.members.clone()).collect(),
     );
@@ -198,9 +198,9 @@ pub(in crate::host) async fn start(
 /// The record as the loop knows it.
 pub(in crate::host) struct Membership {
     /// The record for the configured store.
-    own: Record,
+    own: MembershipRecord,
     /// The one from the disk, until the configured store has a leader or a peer is found in another.
-    in_force: watch::Sender<Option<Record>>,
+    in_force: watch::Sender<Option<MembershipRecord>>,
     seen: BTreeMap<String, Moment>,
 }
 
@@ -239,7 +239,7 @@ impl Membership {
 }
 
 /// Writes the record beside the loop, which must not wait for the disk.
-async fn keep(mut in_force: watch::Receiver<Option<Record>>, context: Context) {
+async fn keep(mut in_force: watch::Receiver<Option<MembershipRecord>>, context: Context) {
     let (mut written, mut logged) = (None, LogDedup::default());
     while in_force.changed().await.is_ok() {
         // A job may be replacing the directory of a stopped server, and an operator may have done so before any start.

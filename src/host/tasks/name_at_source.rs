@@ -1,20 +1,23 @@
-//! Gives a standby cluster [a name of its own](crate::config::name_at_source) once its source has another standby with the standby leader's name.
+//! Gives a standby cluster [a name of its own](howdah_config::name_at_source) once its source has another standby with the standby leader's name.
 //!
 //! The name is written to the dynamic configuration, so that it stays while that other standby is away.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::dynamic::Dynamic;
+use howdah_config::{Config, env, name_at_source, value};
+use howdah_core::cluster::wire;
+use howdah_member::dcs::{Document, Expect, Write};
+use howdah_member::task::MemberView;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::senders;
+use howdah_stores::Store;
+use howdah_support::clock;
+use howdah_view::node::NodeView;
+
 use super::Context;
-use crate::clock;
-use crate::cluster::wire;
-use crate::config::dynamic::Dynamic;
-use crate::config::{Config, env, name_at_source, value};
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::sql::Target;
-use crate::postgres::wal::senders;
-use crate::stores::{Document, Expect, Store, Write};
-use crate::view::node::NodeView;
 
 /// The pause between looks doubles from the first to the last.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -27,7 +30,7 @@ fn is_due(view: &Arc<NodeView>) -> bool {
         && !view.settings.pause
         && view.is_leader(clock::now())
         && view.configuration.as_ref().is_some_and(is_unnamed)
-        && howdah_member::task::MemberView::is_streaming(view.as_ref())
+        && MemberView::is_streaming(view.as_ref())
 }
 
 /// Runs until the agent ends.
@@ -41,7 +44,7 @@ pub(in crate::host) async fn keep_distinct(config: Config, context: Context, sto
                 pause = match look(&config, &context, &store).await {
                     Ok(()) => PAUSES.1.min(pause * 2),
                     Err(error) => {
-                        let why = crate::support::causes::line(&error);
+                        let why = howdah_support::causes::line(&error);
                         tracing::info!(
                             "cannot see whether the source has another standby with this member's name: {why}. If it may, set {}",
                             name_at_source::KEY

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use howdah_config::Config;
+use howdah_config::pooler::password_in_use;
+use howdah_core::secret::Secret;
+use howdah_postgres::sql::SqlError;
+use howdah_postgres::upkeep::pooler::{ROLE, has_password, provide_role, standbys};
+use howdah_support::clock;
+use howdah_view::node::NodeView;
 use tokio::sync::watch;
-
-use crate::clock;
-use crate::config::pooler::password_in_use;
-use crate::config::{Config, Secret};
-use crate::postgres::pooler::{ROLE, has_password, provide_role, standbys};
-use crate::postgres::sql::SqlError;
-use crate::view::node::NodeView;
 
 use super::Context;
 
@@ -72,7 +72,7 @@ pub(in crate::host) async fn provide(
             let is_closed = view
                 .configuration
                 .as_deref()
-                .is_some_and(crate::moving::is_closed);
+                .is_some_and(howdah_core::moving::is_closed);
             writes && !is_closed && view.leader_until.is_some_and(|until| clock::now() < until)
         };
         if view.wait_for(leads).await.is_err() {

@@ -3,20 +3,22 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use howdah_config::inherited::{self, Inherited};
+use howdah_core::cluster::{Cluster, wire};
+use howdah_core::types::Revision;
+use howdah_member::dcs::{Document, Expect, Freshness, Write};
+use howdah_postgres::Settings;
+use howdah_postgres::inspection::usage::{self, Room};
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::spool::Spool;
+use howdah_postgres::wal::{self, archiver};
+use howdah_stores::Store;
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
+use howdah_view::node::NodeView;
 
 use super::Context;
-use crate::clock;
-use crate::cluster::{Cluster, wire};
-use crate::config::inherited::{self, Inherited};
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::Settings;
-use crate::postgres::sql::Target;
-use crate::postgres::usage::{self, Room};
-use crate::postgres::wal::{self, archiver, spool::Spool};
-use crate::stores::{Document, Expect, Freshness, Store, Write};
-use crate::support::threads::spawn_blocking_with;
-use crate::types::Revision;
-use crate::view::node::NodeView;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the archiver gets to discard the WAL before a checkpoint frees its space.

@@ -4,16 +4,15 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::cluster::Cluster;
+use howdah_core::types::{MemberName, ReplicationState};
+use howdah_peers::{Client, Members};
+use howdah_postgres::Settings;
+use howdah_postgres::inspection::buffers;
+use howdah_postgres::sql::SqlError;
+use howdah_support::clock;
+use howdah_support::prewarm::{Batch, Extent, MAX_BATCH_EXTENTS};
 use hyper::Method;
-
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::peers::{Client, Members};
-use crate::postgres::Settings;
-use crate::postgres::buffers;
-use crate::postgres::sql::SqlError;
-use crate::support::prewarm::{Batch, Extent, MAX_BATCH_EXTENTS};
-use crate::types::{MemberName, ReplicationState};
 
 use super::Context;
 

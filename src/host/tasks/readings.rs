@@ -1,27 +1,27 @@
-//! Takes the [readings](crate::view::readings) for `/metrics`: after each scrape, and seldom while nobody scrapes, so that an idle member stays idle.
-//! Each round also logs the server's new [hazards](crate::view::production::hazards).
+//! Takes the [readings](howdah_view::readings) for `/metrics`: after each scrape, and seldom while nobody scrapes, so that an idle member stays idle.
+//! Each round also logs the server's new [hazards](howdah_view::production::hazards).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_api::ApiSettings;
+use howdah_config::{Config, DcsSection};
+use howdah_core::types::{PgState, WallTime};
+use howdah_postgres::Settings;
+use howdah_postgres::inspection::{hazards, usage};
+use howdah_postgres::sql::{Session, SqlError, Target};
+use howdah_support::clock;
+use howdah_tls::expiry;
+use howdah_tls::pem::Pem;
+use howdah_view::node::{NodeView, SynchronousMode};
+use howdah_view::production::findings::Finding;
+use howdah_view::readings::{ArchiveBacklog, Readings, Slot, Usage, Volume};
 use tokio::sync::watch;
 
-use crate::api;
-use crate::clock;
-use crate::config::{Config, DcsSection};
-use crate::host::blocking_worker::BlockingWorker;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::{Settings, hazards, usage};
-use crate::tls::expiry;
-use crate::tls::pem::Pem;
-use crate::types::{PgState, WallTime};
-use crate::view::node::{NodeView, SynchronousMode};
-use crate::view::production::findings::Finding;
-use crate::view::readings::{ArchiveBacklog, Readings, Slot, Usage, Volume};
-
 use super::Context;
+use crate::host::blocking_worker::BlockingWorker;
 
 /// The shortest pause between two rounds, however often the member is scraped.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ const FILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Starts the task, which runs until the agent ends.
 pub(in crate::host) fn start(
     config: &Config,
-    api: watch::Receiver<Arc<api::Settings>>,
+    api: watch::Receiver<Arc<ApiSettings>>,
     context: Context,
 ) {
     let store = match &config.dcs {
@@ -49,7 +49,7 @@ pub(in crate::host) fn start(
 
 async fn keep_reading(
     mut reader: Reader,
-    api: watch::Receiver<Arc<api::Settings>>,
+    api: watch::Receiver<Arc<ApiSettings>>,
     mut context: Context,
 ) {
     let cache = context.view.borrow().readings.clone();
@@ -84,7 +84,7 @@ fn add_missing_slots(readings: &mut Readings, view: &NodeView) {
     let (Some(usage), Some(cluster)) = (&mut readings.server, cluster) else {
         return;
     };
-    for name in crate::slots::lost::names(&cluster.status.slots) {
+    for name in howdah_core::slots::lost::names(&cluster.status.slots) {
         if !usage.slots.iter().any(|slot| slot.name == *name) {
             usage.slots.push(Slot {
                 name: name.clone(),
@@ -172,7 +172,7 @@ impl Reader {
             view.settings.synchronous_mode != SynchronousMode::Off && view.is_leader(clock::now());
         match hazards::query(session, &view.member_names()).await {
             Ok(hazards) => {
-                let found = crate::view::production::hazards::findings(&hazards, is_promised);
+                let found = howdah_view::production::hazards::findings(&hazards, is_promised);
                 for new in found.iter().filter(|it| !self.hazards.contains(it)) {
                     tracing::warn!("{}. {}", new.problem, new.remedy);
                 }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use howdah_core::types::PgVersion;
+use howdah_postgres::Settings;
+use howdah_postgres::creation::{bootstrap, provision};
+use howdah_support::clock;
+
 use super::Context;
-use crate::clock;
-use crate::postgres::{Settings, bootstrap, provision};
-use crate::types::PgVersion;
 
 /// The delay before a retry after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);

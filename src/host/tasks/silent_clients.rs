@@ -1,15 +1,14 @@
 //! Ends the sessions whose client's host has stopped answering, so that their locks are released. The server's keepalive settings give the time
-//! limit, which the kernel itself applies only to idle connections (`crate::support::silent_peers`).
+//! limit, which the kernel itself applies only to idle connections (`howdah_support::silent_peers`).
 
 use std::time::Duration;
 
+use howdah_config::value;
+use howdah_postgres::files::params::Parameters;
+use howdah_postgres::upkeep::idle;
+use howdah_support::clock;
+use howdah_support::silent_peers::{Keepalive, LOOK_INTERVAL, SilentPeers};
 use tokio::sync::watch;
-
-use crate::clock;
-use crate::config::value;
-use crate::postgres::files::params::Parameters;
-use crate::postgres::idle;
-use crate::support::silent_peers::{Keepalive, LOOK_INTERVAL, SilentPeers};
 
 use super::Context;
 

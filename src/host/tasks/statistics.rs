@@ -1,11 +1,11 @@
-//! Has a new primary [count its dead rows](crate::postgres::statistics) again.
+//! Has a new primary [count its dead rows](howdah_postgres::upkeep::statistics) again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock;
-use crate::postgres::statistics;
-use crate::view::node::NodeView;
+use howdah_postgres::upkeep::statistics;
+use howdah_support::clock;
+use howdah_view::node::NodeView;
 
 use super::Context;
 

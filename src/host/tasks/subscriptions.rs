@@ -6,12 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_postgres::upkeep::subscriptions;
+use howdah_support::clock;
+use howdah_view::node::{NodeView, SynchronousMode};
+
 use super::Context;
-use crate::clock;
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::subscriptions;
-use crate::view::node::{NodeView, SynchronousMode};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(10);

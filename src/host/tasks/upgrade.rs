@@ -11,23 +11,22 @@ mod rebuild;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::ha::decision::Data;
+use howdah_core::types::{Moment, PgVersion};
+use howdah_postgres::files::params::Parameters;
+use howdah_postgres::server::majors;
+use howdah_postgres::sql::{Session, SqlError, Target};
+use howdah_postgres::upgrade::{self, Prepared};
+use howdah_postgres::upkeep::collations::Occasion;
+use howdah_postgres::wal::archiver::{self, CatchUpError};
+use howdah_postgres::wal::spool::Spool;
+use howdah_postgres::{Settings, directory};
+use howdah_support::clock;
+use howdah_view::node::{Command, RestartOutcome};
+use howdah_view::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
-
-use crate::clock;
-use crate::ha::decision::Data;
-use crate::postgres::collations::Occasion;
-use crate::postgres::files::params::Parameters;
-use crate::postgres::majors;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::upgrade::{self, Prepared};
-use crate::postgres::wal::archiver::{self, CatchUpError};
-use crate::postgres::wal::spool::Spool;
-use crate::postgres::{Settings, directory};
-use crate::types::{Moment, PgVersion};
-use crate::view::node::{Command, RestartOutcome};
-use crate::view::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::{Context, update_report};
 use rebuild::rebuild_indexes;

@@ -7,22 +7,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use howdah_config::changes::{self, Untried};
+use howdah_config::{Config, Dynamic};
+use howdah_core::cluster::wire;
+use howdah_core::secret::Secret;
+use howdah_core::types::PgState;
+use howdah_member::dcs::{Document, Expect, Freshness, Refusal, Write};
+use howdah_postgres::Settings;
+use howdah_postgres::files::validate;
+use howdah_postgres::upkeep::application;
+use howdah_stores::Store;
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
+use howdah_view::node::{NodeView, ViewReceiver};
 use serde_json::{Map, Value};
 
 use super::Context;
-use crate::clock;
-use crate::cluster::wire;
-use crate::config::changes::Untried;
-use crate::config::{Config, Dynamic, Secret, changes};
 use crate::host::log_dedup::LogDedup;
-use crate::postgres::files::validate;
-use crate::postgres::{Settings, application};
-use crate::stores::{Document, Expect, Freshness, Refusal, Store, Write};
-use crate::types::PgState;
-use crate::view::node::{NodeView, ViewReceiver};
-
-use crate::support::threads::spawn_blocking_with;
-use record::Record;
+use record::VariablesRecord;
 
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -38,11 +40,11 @@ pub(in crate::host) struct Variables {
     store: Store,
     /// The settings at the previous start.
     pub(in crate::host) previous: Map<String, Value>,
-    current: Record,
+    current: VariablesRecord,
     /// The changed settings that PostgreSQL accepts and that the cluster has yet to get.
     changed: Vec<changes::Setting>,
     /// What needs no more work.
-    done: Record,
+    done: VariablesRecord,
 }
 
 /// What the log and `check` say about variables that the cluster does not follow.
@@ -66,9 +68,9 @@ impl Variables {
         store: Store,
     ) -> Variables {
         let reading = spawn_blocking_with(config, |config| {
-            Ok(Record::read(config).filter(|_| config.production.is_some()))
+            Ok(VariablesRecord::read(config).filter(|_| config.production.is_some()))
         });
-        let current = Record::of(config);
+        let current = VariablesRecord::of(config);
         let done = reading
             .await
             .ok()
@@ -152,7 +154,7 @@ impl Variables {
                 return Ok(untried);
             }
             Dynamic::read(&data)?;
-            crate::moving::check_change(&stored.data, &data).map_err(anyhow::Error::msg)?;
+            howdah_core::moving::check_change(&stored.data, &data).map_err(anyhow::Error::msg)?;
             match self
                 .store
                 .put(
@@ -213,11 +215,11 @@ impl Variables {
             .context("the leader does not commit it")??;
         if matches!(
             before,
-            application::Role::HasOtherPassword | application::Role::Incomparable
+            application::PasswordMatch::HasOtherPassword | application::PasswordMatch::Incomparable
         ) {
             tracing::info!("applied the changed PATRONI_APPLICATION_PASSWORD to the role {role}");
         }
-        Ok(before != application::Role::Missing)
+        Ok(before != application::PasswordMatch::Missing)
     }
 
     async fn save(&self) {
@@ -299,7 +301,7 @@ impl Variables {
                     .borrow()
                     .configuration
                     .as_deref()
-                    .is_some_and(crate::moving::is_closed)
+                    .is_some_and(howdah_core::moving::is_closed)
             {
                 tracing::warn!("{line}");
             }
@@ -331,7 +333,7 @@ fn has_own_roles(view: &NodeView) -> bool {
         && !view
             .configuration
             .as_deref()
-            .is_some_and(crate::moving::is_closed)
+            .is_some_and(howdah_core::moving::is_closed)
 }
 
 async fn until_done<T>(what: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> T {
@@ -339,7 +341,7 @@ async fn until_done<T>(what: &str, mut attempt: impl AsyncFnMut() -> anyhow::Res
     loop {
         let why = match attempt().await {
             Ok(done) => return done,
-            Err(error) => crate::support::causes::line(&error),
+            Err(error) => howdah_support::causes::line(&error),
         };
         attempts = attempts.saturating_add(1);
         if attempts >= FIRST_LOGGED_ATTEMPT && logged.is_new_line(&why) {

@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use crate::agent::server::{Notice, Server};
-use crate::clock;
-use crate::cluster::{FailoverRequest, HistoryEntry, wire};
-use crate::dcs::{self, Document, Expect, Freshness};
-use crate::ha::decision::{Job, PeerTarget, Write};
-use crate::ha::observation::{Directory, Listed, Observation, Outcome, Peer, Process, StoreView};
-use crate::ha::{Step, Why};
-use crate::roll_call::ANSWER_TIMEOUT;
-use crate::types::{Lsn, MemberName};
+use howdah_core::cluster::{FailoverRequest, HistoryEntry, wire};
+use howdah_core::ha::decision::{Job, PeerTarget, Write};
+use howdah_core::ha::observation::{
+    Directory, Listed, Observation, Outcome, Peer, Process, StoreView,
+};
+use howdah_core::ha::{Step, Why};
+use howdah_core::types::{Lsn, MemberName, Role};
+use howdah_support::clock;
 
 use super::leadership::lease::HeldLease;
 use super::{Agent, End};
+use crate::agent::server::{Notice, Server};
+use crate::dcs::{self, Document, Expect, Freshness};
+use crate::roll_call::ANSWER_TIMEOUT;
 
 /// What comes after a step.
 pub(crate) enum Next {
@@ -263,7 +265,7 @@ impl Agent {
 
     /// How long this member relies on a lease that the store has just granted.
     fn lease_term(&self) -> Duration {
-        crate::ha::lease_term(&self.settings, self.store.guarantees_full_ttl())
+        howdah_core::ha::lease_term(&self.settings, self.store.guarantees_full_ttl())
     }
 
     /// Ends the members' failsafe agreement, because the store has confirmed the lease again.
@@ -298,8 +300,7 @@ impl Agent {
         why: &Why,
     ) {
         // Without that record, an agent that follows this one would leave the primary running beyond its first lease.
-        if self.role == crate::types::Role::Primary && matches!(grant, Grant::Acquire | Grant::Take)
-        {
+        if self.role == Role::Primary && matches!(grant, Grant::Acquire | Grant::Take) {
             server.record_membership(self).await;
         }
         let sent = clock::now();
@@ -517,7 +518,10 @@ impl Agent {
                     Directory::Present { control, .. } => control.map(|it| it.checkpoint),
                     Directory::Empty | Directory::Inaccessible(_) => None,
                 };
-                let (now, me) = (crate::timestamps::iso_utc(clock::wall()), self.me.clone());
+                let (now, me) = (
+                    howdah_core::timestamps::iso_utc(clock::wall()),
+                    self.me.clone(),
+                );
                 let entry = HistoryEntry::of_upgrade(&before, at.unwrap_or_default(), now, me);
                 let before = cluster.history.clone().unwrap_or_default();
                 let history = before.after_upgrade(entry);

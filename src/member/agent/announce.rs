@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use howdah_core::cluster::wire;
+use howdah_core::ha::observation::Observation;
+use howdah_core::types::{Moment, PgState, Role};
+use howdah_support::clock;
 
 use super::Agent;
 use crate::agent::server::{Notice, Server};
-use crate::clock;
-use crate::cluster::wire;
 use crate::dcs::Write;
-use crate::ha::observation::Observation;
-use crate::types::{Moment, PgState, Role};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How soon a failed write is retried. The next regular turn may be too late if the last renewal was two turns ago.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::types::Moment;
+use howdah_core::types::Moment;
 
 /// The right to lead, as other tasks may read it: a deadline while the lease is held, and zero otherwise.
 #[derive(Debug, Clone, Default)]

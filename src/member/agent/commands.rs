@@ -4,14 +4,13 @@
 
 use std::time::Duration;
 
+use howdah_core::ha::Why;
+use howdah_core::ha::decision::{Data, Job, Refused};
+use howdah_core::ha::observation::{JobEnd, Request};
 use tokio::sync::oneshot;
 
-use crate::ha::Why;
-use crate::ha::decision::{Data, Job, Refused};
-use crate::ha::observation::{JobEnd, Request};
-use crate::node::{ReinitializeOutcome, RestartOutcome};
-
 use super::Agent;
+use crate::node::{ReinitializeOutcome, RestartOutcome};
 
 /// A request that waits for the core's decision.
 #[derive(Debug)]

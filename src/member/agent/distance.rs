@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::lease::{MAX_ROUND_TRIP, ROUND_TRIPS_PER_REQUEST};
+use howdah_core::mutex::lock;
+use howdah_core::types::MemberName;
+use howdah_support::clock;
 use tokio::sync::{Notify, watch};
 
-use crate::clock;
-use crate::lease::{MAX_ROUND_TRIP, ROUND_TRIPS_PER_REQUEST};
-use crate::mutex::lock;
 use crate::peers::{Address, Peers};
-use crate::types::MemberName;
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 /// Enough for a new connection at twice the supported distance.

@@ -1,8 +1,8 @@
 //! Tells a crash of the local server from a stop that was asked for, and from a start that has failed.
 
-use crate::clock;
-use crate::ha::observation::Process;
-use crate::types::Moment;
+use howdah_core::ha::observation::Process;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 
 #[derive(Debug, Default)]
 pub struct Lifecycle {
@@ -14,7 +14,7 @@ pub struct Lifecycle {
     pub(super) bootstrapping: bool,
     /// The last postmaster ended without having been asked to.
     pub(super) crashed: bool,
-    /// See [`crate::ha::observation::Local::crashed_at`].
+    /// See [`howdah_core::ha::observation::Local::crashed_at`].
     pub crashed_at: Option<Moment>,
     /// The server has not answered since its last crash.
     pub is_crash_pending: bool,

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use howdah_core::backoff::Backoff;
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::{Divergence, JobEnd, JobView};
+use howdah_core::types::{Lsn, Moment};
+use howdah_support::clock;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::authority::Authority;
-use crate::backoff::Backoff;
-use crate::clock;
-use crate::ha::decision::Job;
-use crate::ha::observation::{Divergence, JobEnd, JobView};
 use crate::node::RunningJob;
-use crate::types::{Lsn, Moment};
 
 /// What a running job reports.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -435,7 +435,7 @@ impl RetryBackoff {
     }
 }
 
-pub fn starts_server(job: &Job) -> bool {
+pub(crate) fn starts_server(job: &Job) -> bool {
     match job {
         Job::StartPrimary { .. }
         | Job::StartStandby { .. }
@@ -455,9 +455,10 @@ pub fn starts_server(job: &Job) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::ha::decision::{StopMode, StopPurpose};
+    use howdah_core::ha::observation::Upstream;
+
     use super::*;
-    use crate::ha::decision::{StopMode, StopPurpose};
-    use crate::ha::observation::Upstream;
 
     fn at(millis: u64) -> Moment {
         Moment(Duration::from_millis(millis))

@@ -4,13 +4,13 @@
 
 pub mod duplicate_name;
 pub mod failsafe;
-pub mod lead;
+pub(crate) mod lead;
 pub mod leader_monitor;
-pub mod lease;
+pub(crate) mod lease;
 pub mod leftover;
-pub mod lifeline;
-pub mod members_lease;
-pub mod peer_heartbeat;
+pub(crate) mod lifeline;
+pub(crate) mod members_lease;
+pub(crate) mod peer_heartbeat;
 pub mod stall_monitor;
 mod watchdog;
 

@@ -1,7 +1,7 @@
 //! The loop's measurements of itself, for `/metrics`.
 
-use crate::ha::observation::{Observation, Position};
-use crate::types::Moment;
+use howdah_core::ha::observation::{Observation, Position};
+use howdah_core::types::Moment;
 
 use super::Agent;
 

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use crate::agent::server::{DirectoryProbe, Notice, Readiness, Server};
-use crate::clock;
-use crate::ha::Why;
-use crate::ha::decision::{Job, StopPurpose};
-use crate::ha::observation::{
+use howdah_core::ha::Why;
+use howdah_core::ha::decision::{Job, StopPurpose};
+use howdah_core::ha::observation::{
     Directory, Divergence, JobEnd, Local, Observation, Position, Process,
 };
-use crate::types::{Moment, PgState, Role};
+use howdah_core::types::{Moment, PgState, Role};
+use howdah_support::clock;
 
 use super::Agent;
 use super::job::{CancelGate, Clearance, starts_server};
 use super::publish::state_during;
+use crate::agent::server::{DirectoryProbe, Notice, Readiness, Server};
 
 /// How long one status query may delay a turn. The limit is a quarter of `ttl` if that is shorter.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use howdah_core::cluster::{Cluster, Member, Tags};
+use howdah_core::ha::is_store_in_use;
+use howdah_core::ha::observation::{
+    Directory, FormerStore, Observation, Outcome, Peer, Position, StoreView,
+};
+use howdah_core::types::{MemberName, Role};
 
 use super::Agent;
 use super::server::Server;
-use crate::cluster::{Cluster, Member, Tags};
 use crate::dcs::Freshness;
-use crate::ha::is_store_in_use;
-use crate::ha::observation::{
-    Directory, FormerStore, Observation, Outcome, Peer, Position, StoreView,
-};
 use crate::peers::Listing;
-use crate::types::{MemberName, Role};
 
 /// Its value identifies the process.
 pub const TAG: &str = "store_check";

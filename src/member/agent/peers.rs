@@ -6,14 +6,14 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use howdah_core::cluster::Cluster;
+use howdah_core::ha::decision::PeerTarget;
+use howdah_core::ha::observation::Peer;
+use howdah_core::types::{Lsn, MemberName};
+use howdah_support::clock;
 
 use super::Agent;
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::ha::decision::PeerTarget;
-use crate::ha::observation::Peer;
 use crate::peers::{Address, FailsafeError, FailsafePing, FailsafeRelease};
-use crate::types::{Lsn, MemberName};
 
 impl Agent {
     /// A member's address, restricted to this cluster's scope and system identifiers.

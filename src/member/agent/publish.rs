@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::agent::server::{Notice, Server};
-use crate::clock;
-use crate::cluster::{CONTRACT_VERSION, Member, Status, Tags, Waypoint, wire};
-use crate::dcs::{Document, Expect, Write};
-use crate::ha::decision::Job;
-use crate::ha::observation::{Observation, Outcome, Position, Process, StoreView};
-use crate::ha::{self, Why};
-use crate::mutex::lock;
-use crate::node::Snapshot;
-use crate::types::{Lsn, Moment, PgState, Role};
+use howdah_core::cluster::{CONTRACT_VERSION, Member, Status, Tags, Waypoint, wire};
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::{Observation, Outcome, Position, Process, StoreView};
+use howdah_core::ha::{self, Why};
+use howdah_core::mutex::lock;
+use howdah_core::types::{Lsn, Moment, PgState, Role};
+use howdah_support::clock;
 
 use super::log_dedup::without_times;
 use super::{Agent, End};
+use crate::agent::server::{Notice, Server};
+use crate::dcs::{Document, Expect, Write};
+use crate::node::Snapshot;
 
 /// How often the loop looks for a standby that has lost its connection.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,8 +35,9 @@ impl Agent {
     ) {
         let now = clock::now();
         let took = now.since(began);
-        let period = crate::lease::renewal_interval(self.settings.ttl, self.settings.loop_wait)
-            .max(Duration::from_millis(500));
+        let period =
+            howdah_core::lease::renewal_interval(self.settings.ttl, self.settings.loop_wait)
+                .max(Duration::from_millis(500));
         self.counters.turn_times.observe(took);
         self.time_failover(began, now, obs);
         if took > self.settings.loop_wait {
@@ -358,8 +359,9 @@ fn role_during(job: Option<&Job>, seen: Role, standby: Role) -> Role {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::ha::decision::{Data, Job};
+
     use super::*;
-    use crate::ha::decision::{Data, Job};
 
     #[test]
     fn a_restart_keeps_the_published_role() {
@@ -379,7 +381,7 @@ mod tests {
 
     #[test]
     fn tools_find_the_reasons_that_they_look_for() {
-        let name = |name: &str| crate::types::MemberName::new(name).unwrap();
+        let name = |name: &str| howdah_core::types::MemberName::new(name).unwrap();
         let id = |id: &str| id.parse().unwrap();
         for (why, text) in [
             (

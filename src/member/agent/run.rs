@@ -5,21 +5,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::cluster::{Cluster, Initialize, Member};
+use howdah_core::ha::observation::{Heard, Listed, Observation, Process, StoreView, Tried};
+use howdah_core::ha::{self, Step};
+use howdah_core::leader_failure::{FailureReports, LEASE_RESERVE};
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use tokio::sync::mpsc;
-
-use crate::agent::server::{Event, Notice, Server};
-use crate::clock;
-use crate::cluster::{Cluster, Initialize, Member};
-use crate::dcs::{Freshness, wakeup};
-use crate::ha::observation::{Heard, Listed, Observation, Process, StoreView, Tried};
-use crate::ha::{self, Step};
-use crate::leader_failure::{FailureReports, LEASE_RESERVE};
-use crate::types::Moment;
 
 use super::act::Next;
 use super::announce::Attempt;
 use super::leadership::leader_monitor::MonitoredLeader;
 use super::{Agent, End};
+use crate::agent::server::{Event, Notice, Server};
+use crate::dcs::{Freshness, wakeup};
 
 /// The most steps in one turn. More indicate a bug in the core: the turn logs an error and ends, and the next one starts afresh.
 const STEPS_MAX: u32 = 24;

@@ -5,16 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use howdah_core::cluster::{Cluster, History, Member, Status};
+use howdah_core::ha::Why;
+use howdah_core::ha::decision::Job;
+use howdah_core::ha::observation::{
+    Local, Observation, Outcome, PrimaryProbe, Process, StandbyNames, Upstream,
+};
+use howdah_core::types::{Lsn, MemberName, Moment, PgState, Revision, Role, Timeline};
+
 use crate::agent::Agent;
 use crate::agent::instance::Lifecycle;
 use crate::agent::job::Assignment;
-use crate::cluster::{Cluster, History, Member, Status};
-use crate::ha::Why;
-use crate::ha::decision::Job;
-use crate::ha::observation::{
-    Local, Observation, Outcome, PrimaryProbe, Process, StandbyNames, Upstream,
-};
-use crate::types::{Lsn, MemberName, Moment, PgState, Revision, Role, Timeline};
 
 #[expect(async_fn_in_trait, reason = "the loop stays on one thread")]
 pub trait Server {

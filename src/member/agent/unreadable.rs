@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{Cluster, Unreadable};
-use crate::types::Revision;
+use howdah_core::cluster::{Cluster, Unreadable};
+use howdah_core::types::Revision;
 
 /// How many characters of a document are logged.
 const MAX_LOGGED_CHARS: usize = 100;

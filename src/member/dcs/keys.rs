@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::cluster::Cluster;
+use howdah_core::cluster::wire::{self, Entry};
+use howdah_core::types::MemberName;
+
 use super::{Document, Identity};
-use crate::cluster::Cluster;
-use crate::cluster::wire::{self, Entry};
-pub use crate::cluster::wire::{LEADER, MEMBERS, member_name};
-use crate::types::MemberName;
+
+pub use howdah_core::cluster::wire::{LEADER, MEMBERS, member_name};
 
 /// `/namespace/scope` with runs of slashes collapsed and no trailing slash. No namespace means `service`.
 #[must_use]
@@ -117,19 +119,6 @@ pub fn split_group(relative_to_base: &str) -> Option<(u32, &str)> {
     canonical.then_some((group, rest))
 }
 
-/// The end of the range of all keys that begin with `prefix`: the last byte below 0xff raised by one.
-#[must_use]
-pub fn range_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end;
-        }
-    }
-    vec![0]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,12 +167,5 @@ mod tests {
         for other in ["members/", "members/a/b", "members", "leader"] {
             assert_eq!(member_name(other), None, "{other}");
         }
-    }
-
-    #[test]
-    fn range_end_raises_the_last_byte_that_can_be_raised() {
-        assert_eq!(range_end(b"/a/"), b"/a0");
-        assert_eq!(range_end(b"a\xff"), b"b");
-        assert_eq!(range_end(b"\xff"), b"\0");
     }
 }

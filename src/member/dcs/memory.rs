@@ -9,16 +9,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_core::cluster::wire::{self, Entry};
+use howdah_core::cluster::{Cluster, Leader, Member};
+use howdah_core::mutex::lock;
+use howdah_core::types::{MemberName, Moment, Revision};
 use tokio::sync::watch;
 
 use super::keys::{self, Keys};
 use super::{
     Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Store, Write,
 };
-use crate::cluster::wire::{self, Entry};
-use crate::cluster::{Cluster, Leader, Member};
-use crate::mutex::lock;
-use crate::types::{MemberName, Moment, Revision};
 
 /// One value in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,12 +124,6 @@ impl MemoryState {
         for id in dead {
             self.end_session(id);
         }
-    }
-
-    /// When the next session expires unless it is renewed.
-    #[must_use]
-    pub fn next_expiry(&self) -> Option<Moment> {
-        self.sessions.values().map(|session| session.expires).min()
     }
 
     /// Ends a session at once and deletes its keys. `session` is the ID from a snapshot (`Member::session`, `Leader::session`).

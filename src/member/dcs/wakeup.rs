@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use howdah_core::cluster::{Cluster, Member};
+use howdah_core::types::MemberName;
 use serde_json::Value;
 
 use super::keys;
-use crate::cluster::{Cluster, Member};
-use crate::types::MemberName;
 
 /// The WAL positions, which change all the time. A change to a member document that affects only these wakes nobody.
 const WAL_POSITION_FIELDS: [&str; 3] = ["xlog_location", "replay_lsn", "receive_lsn"];

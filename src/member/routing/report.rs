@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Initialize, Member, lag};
-use crate::types::{MemberName, PgState, Revision, Role, SystemId};
+use howdah_core::cluster::{Cluster, Initialize, Member, lag};
+use howdah_core::types::{MemberName, PgState, Revision, Role, SystemId};
 
 /// Finds the host and port in a member's `conn_url`.
 type AddressOf = fn(&str) -> Option<(String, u16)>;
@@ -51,7 +51,7 @@ pub struct ClusterSnapshot {
     pub leader: Option<(MemberName, Revision)>,
     /// The system identifiers that the members' data may have. Empty before the cluster is initialised, and `None` if unknown.
     pub system_ids: Option<Vec<SystemId>>,
-    /// The id of the cluster's [`crate::cluster::Fork`]. Empty if it has none, and `None` if unknown.
+    /// The id of the cluster's [`howdah_core::cluster::Fork`]. Empty if it has none, and `None` if unknown.
     pub fork: Option<String>,
     pub members: Vec<ListedMember>,
     /// The cluster's `drain_timeout`, if it is set.

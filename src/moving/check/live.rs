@@ -1,7 +1,8 @@
 //! What the two routes need beyond a copy.
 
+use howdah_postgres::process::binaries::{self, ChildKind};
+
 use super::{Database, Here, LIVE, LOGICAL, PHYSICAL, SourceInventory, Way, listed};
-use crate::postgres::process::binaries::{self, ChildKind};
 use crate::relations::{self, IS_USERS};
 use crate::{CONTROL_DATABASE, Source, fence};
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use howdah_config::limits;
+
 use super::{ALL_WAYS, IMPORT, LOGICAL, PHYSICAL, SourceInventory, Way, listed};
-use crate::config::limits;
 use crate::server_settings::{self, Kind, Setting};
 
 /// The settings that are taken over because they change what a query answers.

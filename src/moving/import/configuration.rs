@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
+use howdah_config::{Dynamic, dynamic, env, value};
+use howdah_core::moving::{Move, Phase};
+use howdah_postgres::files::own_file::write_into_data;
 use serde_json::Value;
 
 use super::NewCluster;
-use crate::config::{Dynamic, dynamic, env, value};
-use crate::moving::{Move, Phase};
-use crate::postgres::files::own_file::write_into_data;
 
 /// What a copy adds to the configuration.
 #[derive(Debug, Default)]

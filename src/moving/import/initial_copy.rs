@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_config::import::Import;
+use howdah_core::moving::{Move, Route};
+use howdah_member::move_report::Report;
 use howdah_member::task::MemberView;
+use howdah_postgres::files::conninfo::Upstream;
+use howdah_postgres::sql::Target;
 
 use super::NewCluster;
 use super::configuration::Findings;
 use crate::check::{self, Here, SourceInventory};
-use crate::config::import::Import;
-use crate::moving::{Move, Route};
-use crate::postgres::files::conninfo::Upstream;
-use crate::postgres::sql::Target;
-use crate::report::Report;
 use crate::slots::{self, Temporary};
 use crate::tools::Tools;
 use crate::{Broken, Source, fence, files};

@@ -2,9 +2,10 @@
 //! service, `postgres` is an ordinary role, and applications are often members of it.
 
 use anyhow::Context as _;
-
-use crate::postgres::sql::{SqlError, quote_identifier};
-use crate::postgres::{Settings, pooler, provision};
+use howdah_postgres::Settings;
+use howdah_postgres::creation::provision;
+use howdah_postgres::sql::{SqlError, quote_identifier};
+use howdah_postgres::upkeep::pooler;
 
 /// A name for a superuser that no role of the source can have been given, because the two would be merged.
 pub(super) fn unguessable(purpose: &str) -> String {

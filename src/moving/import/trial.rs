@@ -5,17 +5,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use howdah_config::extensions;
+use howdah_core::types::PgVersion;
+use howdah_postgres::creation::provision;
+use howdah_postgres::files::validate;
+use howdah_postgres::process::binaries;
+use howdah_postgres::protocol::ready;
+use howdah_postgres::server::scratch::{self, ScratchServer};
+use howdah_postgres::upkeep::copies;
+use howdah_postgres::{Credentials, Settings};
+use howdah_support::causes;
 use serde_json::Value;
 
 use super::{DEFAULT_DATABASE, Importer};
 use crate::check::{DUMPS, Extension, SourceInventory};
-use crate::config::extensions;
-use crate::postgres::files::validate;
-use crate::postgres::process::binaries;
-use crate::postgres::scratch::{self, ScratchServer};
-use crate::postgres::{Credentials, Settings, copies, provision, ready};
-use crate::support::causes;
-use crate::types::PgVersion;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);

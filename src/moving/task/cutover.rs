@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use futures_util::future::try_join_all;
+use howdah_core::moving::{Move, Route};
+use howdah_postgres::Settings;
+use howdah_postgres::creation::bootstrap;
+use howdah_postgres::sql::Session;
+use howdah_postgres::upkeep::pooler;
+use howdah_support::clock;
 
 use super::following::{FLUSHED_SQL, replayed_sql};
 use super::run::{Run, Side};
 use super::{Mover, update_report, within};
-use crate::clock;
 use crate::late::{self, Owners};
-use crate::moving::{Move, Route};
-use crate::postgres::sql::Session;
-use crate::postgres::{Settings, bootstrap, pooler};
 use crate::relations;
 use crate::subscription::{self, Pair};
 use crate::verify::{self, CATCH_UP_TIMEOUT};

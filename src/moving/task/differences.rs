@@ -1,14 +1,14 @@
 //! Shows the user what the source's logins would find different here, and stops a cutover at what they have not accepted.
 
 use anyhow::{Context as _, ensure};
+use howdah_config::Dynamic;
+use howdah_core::moving::{self, Route};
+use howdah_member::move_report::fingerprint;
 use serde_json::Map;
 
 use super::Mover;
 use super::run::Run;
-use crate::config::Dynamic;
 use crate::logins::Comparison;
-use crate::moving::{self, Route};
-use crate::report::fingerprint;
 use crate::subscription::Pair;
 use crate::tools::Tools;
 use crate::{fence, server_settings};

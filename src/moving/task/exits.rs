@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::join_all;
+use howdah_core::cluster::wire;
+use howdah_core::moving::{DETACH_WARNING, Move, Phase, Route, retreat};
+use howdah_member::dcs::{Document, Expect, Freshness, Write};
+use howdah_peers::Members;
+use howdah_postgres::upkeep::pooler::IS_LOOKUP_DATABASE;
+use howdah_support::causes;
 use hyper::Method;
 
 use super::run::Run;
 use super::steps::{CLEAN_TIMEOUT, SOURCE_TIMEOUT};
 use super::{Mover, RETRY_DELAY, cutover, within};
-use crate::cluster::wire;
 use crate::late::{self, Owners};
-use crate::moving::{Move, Phase, Route, retreat};
-use crate::peers::Members;
-use crate::postgres::pooler::IS_LOOKUP_DATABASE;
-use crate::support::causes;
 use crate::{Broken, Source, fence, listed, relations, sequences, subscription};
-use howdah_member::dcs::{Document, Expect, Freshness, Write};
 
 /// The least time that the cluster gets to open, if the move can go on following afterwards.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -180,8 +180,8 @@ impl Mover {
         let (settings, record) = (self.context.settings(), &mut run.record);
         let control = self.await_promotion(record).await?;
         if record.phase == Phase::Detaching {
-            crate::postgres::copies::disable(&settings).await?;
-            run.lines.push(crate::moving::DETACH_WARNING.to_owned());
+            howdah_postgres::upkeep::copies::disable(&settings).await?;
+            run.lines.push(DETACH_WARNING.to_owned());
         }
         // Each attempt raises the sequences further, so this wait, which may fail for long, comes first too.
         self.await_members(record, &control).await?;

@@ -4,17 +4,18 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use howdah_core::cluster::Member;
+use howdah_core::moving::{Move, Route};
+use howdah_core::types::{Lsn, Moment};
+use howdah_member::agent::log_dedup::LogDedup;
+use howdah_member::move_report::Stall;
+use howdah_postgres::sql::Session;
+use howdah_support::clock;
 
 use super::run::Side;
 use super::{Mover, update_report, within};
-use crate::clock;
-use crate::cluster::Member;
 use crate::late::{self, Origin};
-use crate::moving::{Move, Route};
-use crate::postgres::sql::Session;
-use crate::report::Stall;
 use crate::subscription::Pair;
-use crate::types::{Lsn, Moment};
 use crate::{Broken, CONTROL_DATABASE, POLL_INTERVAL, Source, catalog, position, slots, verify};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
@@ -87,7 +88,7 @@ impl Mover {
                     .wait_for(|it| it.lag.is_some())
                     .await?,
             );
-            let mut logged = howdah_member::agent::log_dedup::LogDedup::default();
+            let mut logged = LogDedup::default();
             loop {
                 match Box::pin(self.keep_unstreamed(record)).await {
                     Err(error) if error.is::<Broken>() => return Err(error),
@@ -146,7 +147,7 @@ impl Mover {
             .map_or(u64::MAX, |it| it.wal_limit);
         let view = self.context.view.get();
         let document = view.configuration().cloned().unwrap_or_default();
-        let me = crate::config::name_at_source::of(&self.config, &document, view.name());
+        let me = howdah_config::name_at_source::of(&self.config, &document, view.name());
         let theirs = source.session(&source.first).await?;
         // This comes first, so that the source is protected even while this member's server is down.
         within(

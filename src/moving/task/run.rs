@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_core::moving::{Move, Route};
+use howdah_core::types::Moment;
 
 use crate::fence::Control;
 use crate::late::{self, Origin, Owners};
-use crate::moving::{Move, Route};
 use crate::relations::Relation;
 use crate::subscription::Pair;
-use crate::types::Moment;
 use crate::{catalog, large_objects, verify};
 
 /// What the steps of one plan pass on to each other.

@@ -4,13 +4,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use howdah_core::moving::{Move, Phase, Route, Step};
+use howdah_member::move_report::{Report, Stall};
+use howdah_support::clock;
 
 use super::run::Run;
 use super::{Mover, update_report, within};
-use crate::clock;
 use crate::fence::{self, Control};
-use crate::moving::{Move, Phase, Route, Step};
-use crate::report::{Report, Stall};
 use crate::{late, leftovers, listed};
 
 /// How long the source may take for a few short statements.

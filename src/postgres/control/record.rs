@@ -7,8 +7,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use howdah_core::types::{Lsn, PgVersion};
+
 use super::{ControlData, wal_file};
-use crate::types::{Lsn, PgVersion};
 
 /// The size of a page, unless PostgreSQL was compiled with another one.
 const PAGE_BYTES: u64 = 8192;

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use howdah_core::secret::Secret;
+use howdah_core::types::PgVersion;
+
 use super::record::{Attribute, Attributes};
-use crate::config::Secret;
-use crate::shared_name::SharedName;
+use crate::sql::shared_name::SharedName;
 use crate::sql::{Session, SqlError};
-use crate::types::PgVersion;
 
 const ROLES_SQL: &str = "SELECT rolname::text, rolsuper, rolpassword, rolcanlogin::text, rolcreatedb::text, rolconnlimit::text, rolinherit, \
     rolvaliduntil::text FROM pg_authid";
@@ -20,7 +21,7 @@ const DATABASES_SQL: &str = "SELECT datname::text, pg_get_userbyid(datdba)::text
 
 pub(super) struct Catalog {
     pub(super) version: PgVersion,
-    pub(super) roles: BTreeMap<String, Role>,
+    pub(super) roles: BTreeMap<String, CatalogRole>,
     pub(super) databases: BTreeMap<String, Database>,
     /// The extensions that can be created.
     pub(super) installed: BTreeSet<String>,
@@ -29,7 +30,7 @@ pub(super) struct Catalog {
 }
 
 #[derive(Default)]
-pub(super) struct Role {
+pub(super) struct CatalogRole {
     pub(super) is_superuser: bool,
     pub(super) verifier: Option<Secret>,
     /// All but the password.
@@ -49,7 +50,7 @@ pub(super) struct Grant {
     pub(super) set: bool,
 }
 
-impl Role {
+impl CatalogRole {
     pub(super) fn has_any_right_of(&self, group: &str) -> bool {
         let mut grants = self.grants.get(group).into_iter().flatten();
         grants.any(|it| it.inherit || it.set)
@@ -69,10 +70,10 @@ pub(super) struct Database {
     pub(super) icu_locale: Option<String>,
 }
 
-pub(super) async fn roles(session: &Session) -> Result<BTreeMap<String, Role>, SqlError> {
+pub(super) async fn roles(session: &Session) -> Result<BTreeMap<String, CatalogRole>, SqlError> {
     let mut roles = BTreeMap::new();
     for row in session.query(ROLES_SQL, &[]).await? {
-        let role = Role {
+        let role = CatalogRole {
             is_superuser: row.try_get(1)?,
             verifier: row.try_get::<_, Option<String>>(2)?.map(Secret::new),
             attributes: Attributes::from([

@@ -4,12 +4,13 @@
 
 use std::collections::BTreeSet;
 
+use howdah_config::declared::Database;
+use howdah_config::extensions;
+use howdah_core::types::PgVersion;
+
 use super::{Occasion, Run, Step, catalog, connect, turn};
-use crate::config::declared::Database;
-use crate::config::extensions;
-use crate::search_path::OwnSearchPath;
+use crate::sql::search_path::OwnSearchPath;
 use crate::sql::{Session, SqlError, quote_identifier, quote_literal};
-use crate::types::PgVersion;
 
 const FIRST_WITH_CASCADE: PgVersion = PgVersion(90_600);
 

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use howdah_config::declared::{Declared, Password};
+use howdah_core::declared::Stamp;
+use howdah_core::secret::Secret;
 use serde::{Deserialize, Serialize};
 
-use super::record::{self, Attribute, Attributes, Membership, Record, Stamps, membership_key};
-use crate::config::Secret;
-use crate::config::declared::{Declared, Password};
-use crate::rule::Stamp;
+use super::record::{
+    self, Attribute, Attributes, DeclaredRecord, Membership, Stamps, membership_key,
+};
 
 /// An entry stays here after it has left the list, so that it is compared with its last values if it returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +97,7 @@ pub(super) fn keys_of(declared: &Declared, key: Option<&Secret>) -> BTreeMap<Str
     keys.collect()
 }
 
-fn is_member(role: &record::Role, group: &str) -> bool {
+fn is_member(role: &record::RecordedRole, group: &str) -> bool {
     role.member_of
         .get(group)
         .is_some_and(|it| *it != Membership::Left)
@@ -119,7 +121,7 @@ impl Memory {
     }
 
     /// Takes the cluster's values for this member's last ones.
-    pub(super) fn follow(&mut self, record: &Record) {
+    pub(super) fn follow(&mut self, record: &DeclaredRecord) {
         let roles = record.roles.iter().map(|(name, role)| {
             let groups = role.member_of.keys().filter(|it| is_member(role, it));
             let keys = Keys {
@@ -134,7 +136,7 @@ impl Memory {
     }
 
     /// Settles what an interrupted run has left open, and notes what the next one may apply.
-    pub(super) fn prepare(&mut self, record: &Record, wanted: &BTreeMap<String, Keys>) {
+    pub(super) fn prepare(&mut self, record: &DeclaredRecord, wanted: &BTreeMap<String, Keys>) {
         if self.key != record.key {
             self.key.clone_from(&record.key);
             self.stamps.clear();
@@ -235,17 +237,17 @@ mod tests {
             BTreeMap::from([("shop".to_owned(), keys)])
         };
         let record = |password: &str, groups: &[(&str, Membership)]| {
-            let role = record::Role {
+            let role = record::RecordedRole {
                 attributes: [(Attribute::Password, password.to_owned())].into(),
                 member_of: groups
                     .iter()
                     .map(|(name, it)| ((*name).to_owned(), *it))
                     .collect(),
-                ..record::Role::default()
+                ..record::RecordedRole::default()
             };
-            Record {
+            DeclaredRecord {
                 roles: [("shop".to_owned(), role)].into(),
-                ..Record::default()
+                ..DeclaredRecord::default()
             }
         };
         let before = record("a", &[("x", Membership::Granted)]);

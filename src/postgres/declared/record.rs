@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
 use anyhow::Context as _;
+use howdah_config::cluster_secret::hexadecimal;
+use howdah_config::declared::RECORD_ROLE;
+use howdah_core::declared::Stamp;
+use howdah_core::secret::Secret;
 use postgres_protocol::password::scram_sha_256;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::{digest, pbkdf2};
 use serde::{Deserialize, Serialize};
 
-use crate::config::Secret;
-use crate::config::cluster_secret::hexadecimal;
-use crate::config::declared::RECORD_ROLE;
-use crate::rule::Stamp;
 use crate::sql::{Session, quote_literal};
 
 /// As many as PostgreSQL uses for a verifier.
@@ -24,10 +24,10 @@ const FINGERPRINT_BYTES: usize = 16;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Record {
+pub(super) struct DeclaredRecord {
     /// Identifies the key of the fingerprints.
     pub(super) key: String,
-    pub(super) roles: BTreeMap<String, Role>,
+    pub(super) roles: BTreeMap<String, RecordedRole>,
     /// Every database that was ever declared, with its extensions.
     pub(super) databases: BTreeMap<String, BTreeSet<String>>,
     /// How PostgreSQL spells each declared ICU locale that it does not store as it was written.
@@ -37,7 +37,7 @@ pub(super) struct Record {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Role {
+pub(super) struct RecordedRole {
     pub(super) attributes: Attributes,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) member_of: BTreeMap<String, Membership>,
@@ -143,13 +143,13 @@ pub(super) async fn set_key(session: &Session, key: &Secret) -> anyhow::Result<(
 }
 
 /// Returns the key, if there is one, and the record.
-pub(super) async fn read(session: &Session) -> anyhow::Result<(Option<Secret>, Record)> {
+pub(super) async fn read(session: &Session) -> anyhow::Result<(Option<Secret>, DeclaredRecord)> {
     let query = "SELECT rolpassword, shobj_description(oid, 'pg_authid') FROM pg_authid WHERE rolname = $1::text";
     let Some(row) = session.query(query, &[&RECORD_ROLE]).await?.pop() else {
-        return Ok((None, Record::default()));
+        return Ok((None, DeclaredRecord::default()));
     };
     let (key, comment): (Option<String>, Option<&str>) = (row.try_get(0)?, row.try_get(1)?);
-    let mut record: Record = serde_json::from_str(comment.unwrap_or("{}")).with_context(|| {
+    let mut record: DeclaredRecord = serde_json::from_str(comment.unwrap_or("{}")).with_context(|| {
         format!("the comment on the role {RECORD_ROLE} is not Howdah's record; drop that role to begin a new one")
     })?;
     let id = key.as_deref().map(digest).unwrap_or_default();
@@ -163,7 +163,7 @@ pub(super) async fn read(session: &Session) -> anyhow::Result<(Option<Secret>, R
     Ok((key.map(Secret::new), record))
 }
 
-pub(super) async fn write(session: &Session, record: &Record) -> anyhow::Result<()> {
+pub(super) async fn write(session: &Session, record: &DeclaredRecord) -> anyhow::Result<()> {
     let text = quote_literal(&serde_json::to_string(record)?);
     let comment = format!("COMMENT ON ROLE {RECORD_ROLE} IS {text}");
     let written = session.execute(&comment).await;

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use howdah_core::secret::Secret;
+use howdah_support::causes;
+
 use super::catalog::Grant;
-use super::record::{self, Record};
+use super::record::{self, DeclaredRecord};
 use super::{Occasion, catalog, connect, roles};
 use crate::Settings;
-use crate::config::Secret;
 use crate::sql::{Session, SqlError, Target, quote_identifier, quote_literal};
-use crate::support::causes;
 
 /// The time for a statement on the running server, which includes the wait for open transactions that have changed a role.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,8 +28,8 @@ pub struct RoleLock {
 struct Present {
     lock: Result<RoleLock, SqlError>,
     key: Option<Secret>,
-    record: Record,
-    roles: BTreeMap<String, catalog::Role>,
+    record: DeclaredRecord,
+    roles: BTreeMap<String, catalog::CatalogRole>,
     databases: BTreeMap<String, catalog::Database>,
 }
 
@@ -36,7 +37,7 @@ struct Present {
 async fn read(running: &Settings, names: &[String]) -> anyhow::Result<Option<Present>> {
     let target = Target::local(running).statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.until_shutdown().connect().await?;
-    if names.is_empty() && record::read(&session).await? == (None, Record::default()) {
+    if names.is_empty() && record::read(&session).await? == (None, DeclaredRecord::default()) {
         return Ok(None);
     }
     let locked = session.execute(LOCK_SQL).await;

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use howdah_config::declared::{Password, is_own_role};
+use howdah_config::superusers::is_password;
+use howdah_core::declared::{self as rule, Entry, Stamp, Verdict};
+use howdah_core::secret::Secret;
+use howdah_support::clock;
 use postgres_protocol::password::{md5, scram_sha_256};
 
 use super::memory::{self, Keys};
 use super::record::{self, Attribute, Membership, membership_key};
 use super::{Occasion, Run, Step, catalog, turn};
-use crate::clock;
-use crate::config::Secret;
-use crate::config::declared::{Password, is_own_role};
-use crate::config::superusers::is_password;
-use crate::rule::{self, Entry, Stamp, Verdict};
 use crate::sql::quote_identifier;
 
 /// Each transaction writes the whole record, and holds a lock for each of its roles.
@@ -181,10 +181,10 @@ impl Run {
             verifier: self.verifier(name).await?,
         };
         if self.take(step).await? {
-            let recorded = record::Role {
+            let recorded = record::RecordedRole {
                 attributes: keys.attributes.clone(),
                 has_default_login,
-                ..record::Role::default()
+                ..record::RecordedRole::default()
             };
             let old = Keys {
                 attributes: keys.attributes.clone(),
@@ -192,7 +192,7 @@ impl Run {
             };
             self.catalog
                 .roles
-                .insert(name.to_owned(), catalog::Role::default());
+                .insert(name.to_owned(), catalog::CatalogRole::default());
             self.record.roles.insert(name.to_owned(), recorded);
             self.memory.roles.insert(name.to_owned(), old);
             self.memory.stamps.remove(name);

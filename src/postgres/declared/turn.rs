@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use howdah_support::clock;
 
-use crate::clock;
 use crate::sql::{Session, SqlError};
 
 /// "howdah" in ASCII.

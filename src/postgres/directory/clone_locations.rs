@@ -7,14 +7,15 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::clock;
+use howdah_core::types::PgVersion;
+use howdah_support::clock;
+
 use crate::directory::disk::{self, entries};
 use crate::directory::lock;
 use crate::directory::outside::{self, LEFTOVERS_DIR, STAGING_DIR};
 use crate::directory::{self, FillMethod, Removal, free_space, remove, size};
 use crate::files::write::FileError;
 use crate::sql::{Session, Target};
-use crate::types::PgVersion;
 
 /// The name of [`LEFTOVERS_DIR`] until all files are in it. A second attempt would otherwise replace the first half with the rest.
 const LEFTOVERS_DRAFT: &str = "howdah-remains.new";

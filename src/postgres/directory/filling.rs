@@ -89,7 +89,7 @@ pub(super) fn clear(data_dir: &Path) -> Result<(), FileError> {
 /// Runs a program that fills the directory. Partial content would be taken for foreign files, or even for a complete cluster. So whatever the
 /// directory holds counts as unfinished from here until [`super::mark_complete`], however the program ends.
 pub async fn fill<T>(data_dir: &Path, method: FillMethod, program: impl Future<Output = T>) -> T {
-    let mut record = Record {
+    let mut record = RunningProgram {
         data_dir,
         method,
         entry: any_entry(data_dir),
@@ -112,13 +112,13 @@ pub async fn fill<T>(data_dir: &Path, method: FillMethod, program: impl Future<O
 }
 
 /// The record of a running program. When it is dropped, the marker file inside the directory takes its place.
-struct Record<'a> {
+struct RunningProgram<'a> {
     data_dir: &'a Path,
     method: FillMethod,
     entry: Option<String>,
 }
 
-impl Record<'_> {
+impl RunningProgram<'_> {
     fn refresh(&mut self) {
         if !self.entry.iter().any(|it| is_there(self.data_dir, it)) {
             let found = any_entry(self.data_dir);
@@ -129,7 +129,7 @@ impl Record<'_> {
     }
 }
 
-impl Drop for Record<'_> {
+impl Drop for RunningProgram<'_> {
     fn drop(&mut self) {
         // Do not mark an empty directory, because the marker alone would make initdb refuse it.
         if !matches!(is_empty(self.data_dir), Ok(true))
@@ -166,9 +166,12 @@ mod tests {
         let program = async {
             assert_eq!(read(&data), Some(FillMethod::Bootstrap));
             fill(&data);
-            let deadline = crate::clock::now() + Duration::from_secs(20);
+            let deadline = howdah_support::clock::now() + Duration::from_secs(20);
             while read(&data).is_none() {
-                assert!(crate::clock::now() < deadline, "the content is not noticed");
+                assert!(
+                    howdah_support::clock::now() < deadline,
+                    "the content is not noticed"
+                );
                 tokio::task::yield_now().await;
             }
         };

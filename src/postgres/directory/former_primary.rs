@@ -11,11 +11,12 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
+use howdah_core::types::{MemberName, Timeline};
+
 use crate::Settings;
 use crate::directory::is_standby;
 use crate::files::render;
 use crate::files::write::{FileError, sync_directory};
-use crate::types::{MemberName, Timeline};
 
 const MARKER_FILE: &str = ".howdah-former-primary";
 const OPENER_FILE: &str = ".howdah-opener";

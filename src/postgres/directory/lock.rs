@@ -11,13 +11,13 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use howdah_core::mutex::lock;
 use rustix::fs::{FlockOperation, OFlags, flock};
 use rustix::io::Errno;
 
 use crate::Settings;
 use crate::directory::outside;
 use crate::directory::with_suffix;
-use crate::mutex::lock;
 use crate::process::pidfile::{self, Found};
 use crate::process::{self, DirectoryId, Process};
 

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use howdah_config::env;
+use howdah_support::mounts::is_mount_point;
+
 use super::{incomplete, lock, name_of, with_suffix};
-use crate::config::env;
-use crate::support::mounts::is_mount_point;
 
 /// The name of the default data directory in the volume.
 const DATA: &str = "data";

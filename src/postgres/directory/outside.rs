@@ -17,7 +17,7 @@ pub(crate) const STAGING_DIR: &str = ".howdah-copy";
 pub(super) const LEFTOVERS_DIR: &str = "howdah-remains";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub(crate) struct Part {
     /// The symbolic link in the data directory.
     pub link: PathBuf,
     /// The target of the link.
@@ -29,7 +29,7 @@ pub struct Part {
 impl Part {
     /// Whether `place` contains only this data directory's files.
     #[must_use]
-    pub fn owns_location(&self) -> bool {
+    pub(crate) fn owns_location(&self) -> bool {
         let all_own = |entries: fs::ReadDir| {
             entries
                 .flatten()
@@ -43,7 +43,7 @@ impl Part {
 ///
 /// # Errors
 /// A directory or link could not be read.
-pub fn parts(data_dir: &Path) -> Result<Vec<Part>, FileError> {
+pub(crate) fn parts(data_dir: &Path) -> Result<Vec<Part>, FileError> {
     let mut parts = Vec::new();
     for name in ["pg_wal", "pg_xlog"] {
         let link = data_dir.join(name);

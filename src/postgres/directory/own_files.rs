@@ -36,7 +36,7 @@ fn shelf(data_dir: &Path) -> PathBuf {
 }
 
 /// Moves the member's own files out of a stopped server's directory. A file that cannot be moved stays, with a warning.
-pub async fn take_out(settings: &Settings) {
+pub(crate) async fn take_out(settings: &Settings) {
     let data_dir = &settings.data_dir;
     let values = join_all(SETTINGS.map(async |(name, default)| {
         let value = introspect::value_by_files(settings, name).await;
@@ -81,7 +81,7 @@ fn inside(data_dir: &Path, value: &str) -> Option<String> {
 ///
 /// # Errors
 /// A file could not be moved. It keeps waiting.
-pub fn put_back(data_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn put_back(data_dir: &Path) -> Result<(), FileError> {
     let shelf = shelf(data_dir);
     for waiting in entries(&shelf)? {
         let name = waiting.file_name().unwrap_or_default().to_string_lossy();
@@ -144,7 +144,7 @@ fn copy(from: &Path, to: &Path) -> Result<(), FileError> {
 ///
 /// # Errors
 /// The directory cannot be read, or a socket cannot be removed.
-pub fn clear_obstacles(data_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn clear_obstacles(data_dir: &Path) -> Result<(), FileError> {
     for path in entries(data_dir)? {
         let Ok(found) = fs::symlink_metadata(&path) else {
             continue;

@@ -7,7 +7,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use crate::types::Revision;
+use howdah_core::types::Revision;
 
 use crate::directory::with_suffix;
 use crate::files::write::{FileError, sync_directory};

@@ -7,8 +7,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::config::Secret;
-use crate::config::superusers::Superusers;
+use howdah_config::superusers::Superusers;
+use howdah_core::secret::Secret;
 
 /// The OID of `pg_authid` in every database cluster. Its file number may differ after `VACUUM FULL`.
 const PG_AUTHID: u32 = 1260;
@@ -42,7 +42,7 @@ fn file_of(map: &[u8], table: u32) -> Option<u32> {
     files.find(|(oid, _)| *oid == table).map(|(_, file)| file)
 }
 
-struct Role {
+struct StoredRole {
     oid: u32,
     name: String,
     is_superuser: bool,
@@ -52,7 +52,7 @@ struct Role {
 }
 
 /// The live rows of `pg_authid`, judged by their hint bits without the commit log. Every login reads this table, which sets the hint bits.
-fn rows(table: &[u8]) -> Vec<Role> {
+fn rows(table: &[u8]) -> Vec<StoredRole> {
     // The page header contains the page size, as a multiple of 256.
     let Some(length) = Fields(table)
         .u16(18)
@@ -66,7 +66,7 @@ fn rows(table: &[u8]) -> Vec<Role> {
     table.chunks(length).flat_map(rows_of_page).collect()
 }
 
-fn rows_of_page(bytes: &[u8]) -> Vec<Role> {
+fn rows_of_page(bytes: &[u8]) -> Vec<StoredRole> {
     const PAGE_HEADER_BYTES: usize = 24;
     const LP_NORMAL: u32 = 1;
     let page = Fields(bytes);
@@ -88,7 +88,7 @@ fn rows_of_page(bytes: &[u8]) -> Vec<Role> {
         .collect()
 }
 
-fn role(row: &Fields<'_>) -> Option<Role> {
+fn role(row: &Fields<'_>) -> Option<StoredRole> {
     const HAS_NULL: u16 = 0x0001;
     const HAS_OID: u16 = 0x0008;
     const XMAX_LOCKS_ONLY: u16 = 0x0080;
@@ -117,7 +117,7 @@ fn role(row: &Fields<'_>) -> Option<Role> {
     let column = usize::from(columns & 0x07ff).checked_sub(PASSWORD_FROM_END)?;
     let has_password = flags & HAS_NULL == 0
         || (row.0.get(23 + column / 8)).is_some_and(|bits| bits >> (column % 8) & 1 == 1);
-    Some(Role {
+    Some(StoredRole {
         oid,
         name: String::from_utf8(text.to_vec()).ok()?,
         is_superuser: is_set(0),

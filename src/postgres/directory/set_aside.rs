@@ -7,12 +7,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use howdah_core::ha::observation::Damage;
+
 use super::{
     FillMethod, Removal, behind_link, disk, exchange, free_space, incomplete, outside, remove,
     size, unusable, with_suffix,
 };
 use crate::files::write::FileError;
-use crate::ha::observation::Damage;
 
 /// Moves a failed data directory to `<data_dir>.failed`, along with its external WAL directory and tablespaces. The server must be stopped. An older
 /// `.failed` is removed first.

@@ -6,9 +6,10 @@
 use std::fs;
 use std::path::Path;
 
+use howdah_core::ha::observation::{Damage, Unusable};
+
 use super::{disk, with_suffix};
 use crate::files::write::FileError;
-use crate::ha::observation::{Damage, Unusable};
 
 const FILE: &str = "PG_VERSION";
 

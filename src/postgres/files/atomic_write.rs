@@ -108,7 +108,7 @@ fn refuse_users_mount(path: &Path, content: &[u8], remedy: &str) -> Result<(), F
     let found = fs::read(path).unwrap_or_default();
     let is_ours =
         found.is_empty() || found == content || found.starts_with(super::render::HEADER.as_bytes());
-    if is_ours || !crate::support::mounts::is_mount_point(path) {
+    if is_ours || !howdah_support::mounts::is_mount_point(path) {
         return Ok(());
     }
     let why = format!("a file of yours is mounted there, which Howdah would overwrite. {remedy}");
@@ -202,7 +202,7 @@ fn replace_read(
     let atomic = open(&temporary)
         .and_then(|mut file| fill(&mut file))
         .and_then(|()| match is_as_read() {
-            true => crate::support::durable::rename(&temporary, path),
+            true => howdah_support::durable::rename(&temporary, path),
             false => Err(io::ErrorKind::Interrupted.into()),
         });
     if let Err(error) = atomic {

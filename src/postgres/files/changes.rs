@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::types::PgVersion;
+
 use crate::files::conninfo::Conninfo;
 use crate::files::params::{Parameters, PendingReason, PendingRestart};
 use crate::files::quantity;
 use crate::files::version_rules;
-use crate::types::PgVersion;
 
 /// One row of `pg_settings`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,7 +180,7 @@ fn shown(row: &SettingRow, value: &str) -> String {
 ///
 /// The server keeps flagging a setting that was changed and then removed from its files. A setting whose value would stay the same is left out.
 #[must_use]
-pub fn pending_from_server(
+pub(crate) fn pending_from_server(
     rows: &[SettingRow],
     new_values: &BTreeMap<String, String>,
 ) -> PendingRestart {

@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::config::Secret;
+use howdah_core::percent;
+use howdah_core::secret::Secret;
+use howdah_core::types::{Malformed, PgVersion};
+
 use crate::files::render;
-use crate::percent;
-use crate::types::{Malformed, PgVersion};
 use crate::{Credentials, LocalHost};
 
 /// libpq's keywords in the order in which they are written. Of the others, only those in [`VARIABLES`] are written.
@@ -272,7 +273,7 @@ impl Conninfo {
 
     /// These settings for a command line, which every local user can read. The client key's password is replaced by a reference to a service file.
     #[must_use]
-    pub fn for_command_line(&self) -> Self {
+    pub(crate) fn for_command_line(&self) -> Self {
         let mut conninfo = self.clone();
         if conninfo.0.remove("sslpassword").is_some() {
             conninfo.set("service", SERVICE);
@@ -332,7 +333,7 @@ impl Conninfo {
     ///
     /// `dbname` is compared only from PostgreSQL 17 on, where slot synchronisation uses it. The caller compares the content of the password file.
     #[must_use]
-    pub fn is_satisfied_by(&self, running: &Conninfo, version: PgVersion) -> bool {
+    pub(crate) fn is_satisfied_by(&self, running: &Conninfo, version: PgVersion) -> bool {
         let value = |conninfo: &Conninfo, key: &str| {
             let default = DEFAULTS.iter().find(|(k, _)| *k == key).map(|(_, v)| *v);
             conninfo

@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use howdah_core::types::PgVersion;
 use tokio_postgres::Client;
 
 use crate::Settings;
 use crate::files::changes::{SettingRow, pending_from_server};
 use crate::files::params::PendingRestart;
 use crate::process::binaries::{self, ToolError};
-use crate::types::PgVersion;
 
 /// The full version of the `postgres` program, or `None` if it prints no version.
 ///
@@ -32,7 +32,7 @@ pub async fn usable_programs(settings: &Settings) -> anyhow::Result<PgVersion> {
         Ok(None) => "postgres --version prints no version".to_owned(),
         Err(error) => error.to_string(),
     };
-    let places = crate::config::env::postgres_dirs();
+    let places = howdah_config::env::postgres_dirs();
     let places: Vec<String> = places.iter().map(|dir| dir.display().to_string()).collect();
     let instead = if places.is_empty() {
         "no PostgreSQL was found on this host".to_owned()

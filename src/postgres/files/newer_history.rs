@@ -10,10 +10,10 @@
 //!
 //! A promotion must see those files, because its timeline needs a number that the archive does not have. But PostgreSQL looks for a newer timeline to
 //! follow once more after it has been told to promote. So [`MASK_FILE`] then takes the limit's place. For a newer file that the archive
-//! has, the command leaves a [placeholder](crate::skipped_history) in the WAL directory, from which no timeline descends, and fails. PostgreSQL
+//! has, the command leaves a [placeholder](crate::server::skipped_history) in the WAL directory, from which no timeline descends, and fails. PostgreSQL
 //! would archive a restored file again under `archive_mode = always`.
 
-use crate::types::Timeline;
+use howdah_core::types::Timeline;
 
 /// The file that names the newest history file to restore. It is in the data directory, where PostgreSQL runs the command. If it is missing, there is
 /// no limit.

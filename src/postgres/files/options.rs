@@ -6,9 +6,10 @@
 use serde_json::Value;
 
 /// Options that `initdb` gets from us or must not have.
-pub const FORBIDDEN_INITDB: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
+pub(crate) const FORBIDDEN_INITDB: [&str; 5] =
+    ["pgdata", "nosync", "pwfile", "sync-only", "version"];
 /// Options that `pg_basebackup` gets from us or must not have.
-pub const FORBIDDEN_BASEBACKUP: [&str; 11] = [
+pub(crate) const FORBIDDEN_BASEBACKUP: [&str; 11] = [
     "pgdata",
     "format",
     "wal-method",
@@ -22,7 +23,7 @@ pub const FORBIDDEN_BASEBACKUP: [&str; 11] = [
     "password",
 ];
 /// Options that `pg_rewind` gets from us or must not have.
-pub const FORBIDDEN_REWIND: [&str; 10] = [
+pub(crate) const FORBIDDEN_REWIND: [&str; 10] = [
     "target-pgdata",
     "source-pgdata",
     "source-server",
@@ -102,7 +103,7 @@ pub fn parse(
 /// Checks one word of initdb arguments that were written for a shell. Returns a problem if the option is reserved, for example because it would
 /// create the cluster elsewhere or prompt for input.
 #[must_use]
-pub fn refused_word(word: &str) -> Option<OptionProblem> {
+pub(crate) fn refused_word(word: &str) -> Option<OptionProblem> {
     let short = [("-D", "pgdata"), ("-W", "pwprompt"), ("-V", "version")];
     let name = match word.strip_prefix("--") {
         Some(long) => long

@@ -16,5 +16,5 @@ pub fn write_into_data(data_dir: &Path, name: &str, text: &str) -> io::Result<bo
     let mode = file_mode(data_dir);
     let path = data_dir.join(name);
     let draft = path.with_extension("json.new");
-    crate::support::durable::replace(&path, &draft, mode, text.as_bytes()).map(|()| true)
+    howdah_support::durable::replace(&path, &draft, mode, text.as_bytes()).map(|()| true)
 }

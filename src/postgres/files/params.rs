@@ -7,12 +7,14 @@ mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::config::limits::SLOTS;
+use howdah_config::limits::SLOTS;
+use howdah_core::slots::SYNCHRONIZED_STANDBY_SLOTS;
+use howdah_core::types::PgVersion;
+
 use crate::control::Limits;
 use crate::files::quantity;
 use crate::files::version_rules::{self, Problem, Validity};
-use crate::slots::SYNCHRONIZED_STANDBY_SLOTS;
-use crate::types::PgVersion;
+
 pub use recovery::{
     FollowInputs, RecoverySettings, Signal, StandbyCluster, bootstrap_recovery_settings,
     follow_settings,
@@ -261,7 +263,7 @@ pub fn server_settings(inputs: &ServerInputs<'_>) -> ServerSettings {
         parameters.set("hot_standby_feedback", "on");
     }
     if let Some(slots) = parameters.get(SYNCHRONIZED_STANDBY_SLOTS) {
-        let others = crate::slots::awaited_by(inputs.own_slot, slots);
+        let others = howdah_core::slots::awaited_by(inputs.own_slot, slots);
         parameters.set(SYNCHRONIZED_STANDBY_SLOTS, others);
     }
     if let SynchronousNames::Managed {
@@ -510,7 +512,7 @@ mod tests {
     #[test]
     fn the_configuration_names_the_same_controlled_settings() {
         let names = CONTROLLED.map(|setting| setting.name);
-        assert_eq!(names, crate::config::dynamic::CONTROLLED_PARAMETERS);
+        assert_eq!(names, howdah_config::dynamic::CONTROLLED_PARAMETERS);
     }
 
     fn inputs(configured: &Parameters, version: u32) -> ServerInputs<'_> {

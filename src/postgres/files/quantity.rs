@@ -2,9 +2,8 @@
 //!
 //! This module is pure and knows no individual settings. It wraps the parsers of `config::value` for strings, and adds formatting.
 
+use howdah_config::value;
 use serde_json::Value;
-
-use crate::config::value;
 
 /// Memory units, largest first, in bytes.
 const MEMORY_UNITS: [(&str, f64); 5] = [
@@ -27,19 +26,19 @@ const TIME_UNITS: [(&str, f64); 6] = [
 
 /// `on/true/yes/1` and `off/false/no/0`, any case; `None` for anything else.
 #[must_use]
-pub fn parse_bool(text: &str) -> Option<bool> {
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     value::parse_bool_text(text)
 }
 
 /// Parses an integer in `base` units, rounding half to even. A base may have a multiplier (`8kB`, `16MB`). If it is `None`, no unit is allowed.
 #[must_use]
-pub fn parse_integer(text: &str, base: Option<&str>) -> Option<i64> {
+pub(crate) fn parse_integer(text: &str, base: Option<&str>) -> Option<i64> {
     value::parse_int(&Value::String(text.to_owned()), base)
 }
 
 /// A real number in `base` units.
 #[must_use]
-pub fn parse_real(text: &str, base: Option<&str>) -> Option<f64> {
+pub(crate) fn parse_real(text: &str, base: Option<&str>) -> Option<f64> {
     value::parse_real(&Value::String(text.to_owned()), base)
 }
 
@@ -47,7 +46,7 @@ pub fn parse_real(text: &str, base: Option<&str>) -> Option<f64> {
 ///
 /// Negative values ("off", "use the default") and zero stay plain, as PostgreSQL's SHOW prints them.
 #[must_use]
-pub fn with_largest_unit(value: i64, base: Option<&str>) -> String {
+pub(crate) fn with_largest_unit(value: i64, base: Option<&str>) -> String {
     let Some((table, base_size)) = base.and_then(base_of) else {
         return value.to_string();
     };

@@ -4,25 +4,25 @@
 use std::fs;
 use std::path::Path;
 
+use howdah_config::cluster_secret::hexadecimal;
+use howdah_config::server_files::{self, GENERATED_END_MARKER};
 use sha2::{Digest as _, Sha256};
 
 use crate::Settings;
-use crate::config::cluster_secret::hexadecimal;
-use crate::config::server_files::{self, GENERATED_END_MARKER};
 use crate::files::atomic_write::{FileError, ManagedFiles, place_bytes};
 use crate::files::render;
 use crate::files::version_rules;
 
 /// Appends the end marker, a line with a digest of all the text before it. `include` is the name of the included file.
 #[must_use]
-pub fn sealed(text: &str, include: &str) -> String {
+pub(crate) fn sealed(text: &str, include: &str) -> String {
     let digest = digest(text);
     format!("{text}{GENERATED_END_MARKER} ({digest}); your own settings belong into {include}\n")
 }
 
 /// The generated part of `text`, without the end marker. Returns the whole text if it has no marker.
 #[must_use]
-pub fn generated(text: &str) -> &str {
+pub(crate) fn generated(text: &str) -> &str {
     parts(text).map_or(text, |(generated, _, _)| generated)
 }
 
@@ -38,7 +38,7 @@ fn parts(text: &str) -> Option<(&str, &str, &str)> {
 /// The lines that users have added or changed in `text`. `before` is the last known version of the file, which shows which generated settings were
 /// changed.
 #[must_use]
-pub fn user_edits<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
+pub(crate) fn user_edits<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
     let Some((generated, end, added)) = parts(text) else {
         return Vec::new();
     };
@@ -56,7 +56,7 @@ pub fn user_edits<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
 /// Appends these lines to the included file and removes earlier copies of them. Otherwise a container that adds a line at every start would make the
 /// file grow.
 #[must_use]
-pub fn appended(included: &str, lines: &[&str]) -> String {
+pub(crate) fn appended(included: &str, lines: &[&str]) -> String {
     let kept = included
         .split_inclusive('\n')
         .filter(|line| !lines.contains(&line.trim_end_matches('\n')));

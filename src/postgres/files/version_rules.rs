@@ -5,8 +5,9 @@
 use std::collections::HashMap;
 use std::sync::OnceLock;
 
+use howdah_core::types::PgVersion;
+
 use crate::files::quantity;
-use crate::types::PgVersion;
 
 /// The kind of value a setting takes, with its limits.
 #[derive(Debug, Clone, PartialEq)]
@@ -105,7 +106,7 @@ pub fn check(name: &str, value: &str, version: PgVersion) -> Validity {
 
 /// Checks the value of one recovery setting. `version` is the data directory's major.
 #[must_use]
-pub fn check_recovery(name: &str, value: &str, version: PgVersion) -> Validity {
+pub(crate) fn check_recovery(name: &str, value: &str, version: PgVersion) -> Validity {
     judge(&tables().1, name, value, version)
 }
 
@@ -116,7 +117,7 @@ pub fn is_recovery(name: &str) -> bool {
 }
 
 /// Names of all recovery settings that ever existed, lower case.
-pub fn recovery_names() -> impl Iterator<Item = &'static str> {
+pub(crate) fn recovery_names() -> impl Iterator<Item = &'static str> {
     tables().1.keys().map(String::as_str)
 }
 

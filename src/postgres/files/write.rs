@@ -8,16 +8,17 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use howdah_config::inherited::Inherited;
+use howdah_core::secret::Secret;
+use howdah_core::types::{PgVersion, Timeline};
+
 use crate::Settings;
-use crate::config::Secret;
-use crate::config::inherited::Inherited;
 use crate::files::atomic_write::{owner_to_give, place, place_over, remove_if_exists, replace};
 use crate::files::changes::RequiredAction;
 use crate::files::newer_history;
 use crate::files::params::{Parameters, RecoverySettings, Signal};
 use crate::files::render;
 use crate::files::user_edits;
-use crate::types::{PgVersion, Timeline};
 
 pub use crate::files::atomic_write::{FileError, ManagedFiles, file_mode};
 pub use crate::files::atomic_write::{place_bytes, refuse_mounted_configuration, sync_directory};
@@ -107,7 +108,7 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
             .is_ok_and(|text| !text.starts_with(render::HEADER.as_bytes()))
     };
     if wanted.custom_conf.is_none() && !files.base_conf.exists() && is_original() {
-        crate::support::durable::rename(&files.postgresql_conf, &files.base_conf)
+        howdah_support::durable::rename(&files.postgresql_conf, &files.base_conf)
             .map_err(FileError::wrap("rename", &files.postgresql_conf))?;
         stands.clear();
     }
@@ -229,7 +230,10 @@ pub fn write_passwords(path: &Path, content: &str) -> Result<bool, FileError> {
 ///
 /// # Errors
 /// The member's own file could not be written.
-pub fn write_member_passwords(settings: &Settings, content: &str) -> Result<bool, FileError> {
+pub(crate) fn write_member_passwords(
+    settings: &Settings,
+    content: &str,
+) -> Result<bool, FileError> {
     if let Some(shared) = &settings.shared_pgpass {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let merged = merged_passwords(&read(shared), &read(&settings.pgpass), content);

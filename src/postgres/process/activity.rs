@@ -5,9 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_support::clock;
+
 use super::{Process, all};
-use crate::clock;
-use crate::types::Moment;
 
 /// Less than one page between two looks is the noise of signals and timers.
 const MIN_BYTES: u64 = 8192;

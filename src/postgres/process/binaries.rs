@@ -9,17 +9,18 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use howdah_config::env::inherited;
+use howdah_support::causes::PRINTED;
 use tokio::process::{Child, Command};
-
-pub use crate::config::env::ChildKind;
-use crate::config::env::inherited;
 
 use crate::Settings;
 use crate::process::output::{BoundedOutput, in_message};
 use crate::process::{self, Process};
 
+pub use howdah_config::env::ChildKind;
+
 /// How long a cancelled program may take to end by itself after SIGTERM (spec §15).
-pub const CANCEL_GRACE: Duration = Duration::from_secs(10);
+pub(crate) const CANCEL_GRACE: Duration = Duration::from_secs(10);
 
 /// Builds a command with a filtered copy of this process's environment, and no standard input.
 #[must_use]
@@ -74,10 +75,7 @@ pub enum ToolError {
         program: String,
         source: std::io::Error,
     },
-    #[error(
-        "{program} ended with {status}{}{stderr}",
-        crate::support::causes::PRINTED
-    )]
+    #[error("{program} ended with {status}{}{stderr}", PRINTED)]
     Failed {
         /// The program's path or name.
         program: String,
@@ -174,7 +172,7 @@ pub async fn run_until(
 ///
 /// # Errors
 /// Fails like [`run_until`].
-pub fn run_watching(
+pub(crate) fn run_watching(
     command: Command,
     watch: impl Fn(&[u8]),
     cancelled: impl Future<Output = ()>,
@@ -300,8 +298,9 @@ pub async fn end(process: &Process, grace: Duration) {
 mod tests {
     use std::path::Path;
 
+    use howdah_support::clock;
+
     use super::*;
-    use crate::clock;
 
     #[tokio::test]
     async fn a_reason_is_told_wherever_the_program_writes_it() {

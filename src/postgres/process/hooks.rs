@@ -7,15 +7,16 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::words::shell_split;
+use howdah_core::types::Malformed;
+use howdah_support::causes::PRINTED;
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::sync::{Notify, watch};
 
-use crate::config::words::shell_split;
 use crate::process::binaries::{self, ChildKind, ToolError};
 use crate::process::output::in_message;
 use crate::process::{Process, kill_tree};
-use crate::types::Malformed;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
@@ -215,10 +216,7 @@ pub enum HookError {
     #[error("{setting}: {source}")]
     NotRun { setting: String, source: ToolError },
     /// The command exited with an error.
-    #[error(
-        "{setting}: the command ended with {status}{}{stderr}",
-        crate::support::causes::PRINTED
-    )]
+    #[error("{setting}: the command ended with {status}{}{stderr}", PRINTED)]
     Failed {
         setting: String,
         /// Exit code or signal.

@@ -15,12 +15,12 @@ use tokio::io::unix::AsyncFd;
     deprecated,
     reason = "the safe constructor is only unsound for types that do not own their descriptor; OwnedFd does"
 )]
-pub fn readable(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
+pub(crate) fn readable(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
 /// A watch on one path. For a directory, it reports entries that are created, changed or removed.
-pub struct Watch {
+pub(crate) struct Watch {
     inotify: Option<AsyncFd<OwnedFd>>,
     fallback: Duration,
 }
@@ -28,7 +28,7 @@ pub struct Watch {
 impl Watch {
     /// Watches `path`. If that is impossible, only the `fallback` timer wakes the caller. Earlier changes are not reported, so the caller must make
     /// its first check after this call.
-    pub fn new(path: &Path, fallback: Duration) -> Watch {
+    pub(crate) fn new(path: &Path, fallback: Duration) -> Watch {
         let open = || -> std::io::Result<AsyncFd<OwnedFd>> {
             let fd = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
             let events = inotify::WatchFlags::MODIFY
@@ -46,7 +46,7 @@ impl Watch {
     }
 
     /// Returns at the next change, or after the fallback.
-    pub async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         let Some(inotify) = &mut self.inotify else {
             return tokio::time::sleep(self.fallback).await;
         };

@@ -10,10 +10,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use howdah_core::types::{Lsn, PgVersion};
+
 use crate::directory::disk::{self, entries};
 use crate::directory::{Removal, remove, with_suffix};
 use crate::files::write::FileError;
-use crate::types::{Lsn, PgVersion};
 use crate::wal::content::LocalWal;
 use crate::wal::spool::Spool;
 use crate::wal::{self, archive, records};
@@ -118,7 +119,7 @@ impl Drop for OwnWal {
 }
 
 /// Frees the space of the links that a killed rewind has left.
-pub fn discard(data_dir: &Path) {
+pub(crate) fn discard(data_dir: &Path) {
     remove_shelf(&shelf(data_dir));
 }
 
@@ -149,9 +150,10 @@ fn redo(data_dir: &Path) -> Option<Lsn> {
 mod tests {
     use std::os::unix::fs::{FileExt as _, symlink};
 
+    use howdah_core::types::Timeline;
+    use howdah_core::types::history::parse_history;
+
     use super::*;
-    use crate::types::Timeline;
-    use crate::types::history::parse_history;
     use crate::wal::content::Lineage;
 
     const SIZE: u32 = 1 << 20;

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use howdah_core::types::Lsn;
+
 use super::{RewindRequest, own_wal};
 use crate::control;
-use crate::types::Lsn;
 use crate::wal::archive;
 use crate::wal::content::LocalWal;
 

@@ -8,13 +8,13 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
 use super::{Address, Session, SqlError, Target};
-use crate::clock;
-use crate::mutex::lock;
-use crate::types::Moment;
 
 const OTHER_DATABASE: &str = "template1";
 /// How long a login may take before it counts as held, and the other database is tried too.

@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
 use rustix::process::{Pid, test_kill_process};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
 use super::SqlError;
-use crate::mutex::lock;
 use crate::process::pidfile::{PidFile, Status};
-use crate::wire::Stream;
+use crate::protocol::wire::Stream;
 
 /// How long a session that is no longer wanted may wait for the end of its last statement.
 const LINGER: Duration = Duration::from_secs(1);

@@ -5,10 +5,11 @@
 use std::fs;
 use std::path::Path;
 
+use howdah_core::types::SystemId;
+
 use crate::directory::disk;
 use crate::directory::exchange::{Replacement, contents};
 use crate::files::write::FileError;
-use crate::types::SystemId;
 
 /// The file with the system identifier from before the upgrade. A copy of the directory inherits it.
 const PREDECESSOR_FILE: &str = ".howdah-succeeds";
@@ -61,7 +62,7 @@ pub fn mark_started(data_dir: &Path) -> Result<(), FileError> {
 ///
 /// # Errors
 /// The file could not be renamed.
-pub fn restore_control_file(dir: &Path) -> Result<(), FileError> {
+pub(crate) fn restore_control_file(dir: &Path) -> Result<(), FileError> {
     let [name, disabled] = CONTROL_FILES.map(|name| dir.join(name));
     if name.exists() || !disabled.exists() {
         return Ok(());

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::limits::{self, ORIGINS, SLOTS};
+use howdah_config::limits::{self, ORIGINS, SLOTS};
+
 use crate::files::params::Parameters;
 use crate::sql::{Session, SqlError};
 

@@ -9,17 +9,17 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::Settings;
-use crate::clock;
-use crate::collations::{self, StaleObjects};
-use crate::files::write::FileError;
-use crate::process::binaries;
-use crate::scratch::{self, ScratchServer};
-use crate::sql::Target;
-use crate::types::PgVersion;
+use howdah_core::types::PgVersion;
+use howdah_support::clock;
 
 use super::sorting::{self, CollationReindex};
 use super::{CONFIG_FILE, UpgradeError, report_of};
+use crate::Settings;
+use crate::files::write::FileError;
+use crate::process::binaries;
+use crate::server::scratch::{self, ScratchServer};
+use crate::sql::Target;
+use crate::upkeep::collations::{self, StaleObjects};
 
 /// How long the empty server may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use howdah_core::types::{Lsn, PgVersion};
+use howdah_support::clock;
 use serde::{Deserialize, Serialize};
 
 use crate::Settings;
-use crate::clock;
 use crate::control::{self, ControlData};
 use crate::process::pidfile::{self, Found};
 use crate::sql::{Session, SqlError, Target, quote_literal};
-use crate::types::{Lsn, PgVersion};
 use crate::wal::commits;
 use crate::wal::consumers::UPGRADE_CATCH_UP_TIMEOUT;
 use crate::wal::content::LocalWal;
@@ -58,7 +58,7 @@ impl Slot {
 
     /// Whether the consumer has every commit of its database up to `end`.
     #[must_use]
-    pub fn has_everything(&self, wal: &LocalWal, version: PgVersion, end: Lsn) -> bool {
+    pub(crate) fn has_everything(&self, wal: &LocalWal, version: PgVersion, end: Lsn) -> bool {
         let is_its = |commit: &commits::Commit| {
             commit
                 .database

@@ -6,16 +6,16 @@
 use std::fs;
 use std::path::Path;
 
+use howdah_core::types::PgVersion;
+use howdah_support::causes::PRINTED;
 use serde::{Deserialize, Serialize};
 
+use super::{CONFIG_FILE, UpgradeError, report_of};
 use crate::Settings;
-use crate::collations::{self, CollationVersion, StaleObjects};
 use crate::files::write::FileError;
 use crate::process::binaries;
 use crate::sql::{SqlError, Target};
-use crate::types::PgVersion;
-
-use super::{CONFIG_FILE, UpgradeError, report_of};
+use crate::upkeep::collations::{self, CollationVersion, StaleObjects};
 
 /// The file with the SQL statements for the single-user server.
 const STATEMENTS_FILE: &str = "sorting.sql";
@@ -145,7 +145,7 @@ pub(super) async fn execute(
         true => Ok(()),
         false => Err(UpgradeError::Refused(format!(
             "PostgreSQL failed in the database {database}{}{}",
-            crate::support::causes::PRINTED,
+            PRINTED,
             report_of(&output.stderr)
         ))),
     }

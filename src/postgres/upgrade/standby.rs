@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use crc32c::crc32c_append;
+use howdah_core::ha::observation::ControlState;
+use howdah_core::types::{Lsn, PgVersion};
+use howdah_support::clock;
 use serde::{Deserialize, Serialize};
 
-use crate::clock;
 use crate::control::{self, ControlData};
-use crate::ha::observation::ControlState;
 use crate::sql::Session;
-use crate::types::{Lsn, PgVersion};
 use crate::wal::content::LocalWal;
 use crate::wal::{self, commits, records};
 use crate::{Settings, directory};

@@ -25,7 +25,7 @@ const EXCLUDED_FILES: [&str; 8] = [
 ///
 /// # Errors
 /// A file could not be read or written.
-pub fn copy(
+pub(crate) fn copy(
     from: &Path,
     to: &Path,
     base: &str,

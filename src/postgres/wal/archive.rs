@@ -7,6 +7,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use howdah_core::types::PgVersion;
 use tokio::process::Command;
 
 use super::spool::Spool;
@@ -14,7 +15,6 @@ use crate::Settings;
 use crate::files::write::FileError;
 use crate::process::binaries::{self, ChildKind, ToolError};
 use crate::process::output::in_message;
-use crate::types::PgVersion;
 
 /// Why archiving could not be carried out.
 #[derive(Debug, thiserror::Error)]

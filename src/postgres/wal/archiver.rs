@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
+
 use super::archive::is_segment;
 use super::spool::Spool;
 use crate::Settings;
-use crate::clock;
 use crate::process::pidfile::{self, Found};
 use crate::sql::{Session, SqlError};
-use crate::support::threads::spawn_blocking_with;
 
 /// The interval between checks of the archiver.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

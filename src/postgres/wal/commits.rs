@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::timestamps::PgTimestamp;
+use howdah_core::types::{Lsn, PgVersion};
+
 use super::content::LocalWal;
-use super::records::{self, Content, Record};
-use crate::timestamps::PgTimestamp;
-use crate::types::{Lsn, PgVersion};
+use super::records::{self, Content, WalRecord};
 
 /// The resource managers.
 const TRANSACTION: u8 = 1;
@@ -94,12 +95,13 @@ impl Reader {
     /// The commits that begin in the segment at `segment`, or `None` if it cannot be read. The last one may need the next segment's file.
     pub fn segment(&mut self, wal: &LocalWal, segment: Lsn) -> Option<Vec<Commit>> {
         let mut commits = Vec::new();
-        let visit = |record: Record, content: &Content| commits.extend(self.note(record, content));
+        let visit =
+            |record: WalRecord, content: &Content| commits.extend(self.note(record, content));
         records::visit_segment(wal, segment, &[TRANSACTION, DATABASE, STANDBY], visit)
             .then_some(commits)
     }
 
-    fn note(&mut self, record: Record, content: &Content) -> Option<Commit> {
+    fn note(&mut self, record: WalRecord, content: &Content) -> Option<Commit> {
         let mut fields = Fields::of(content)?;
         let drop_database = if self.version.at_least(15) {
             0x20
@@ -129,7 +131,7 @@ impl Reader {
 
     fn commit(
         &mut self,
-        record: Record,
+        record: WalRecord,
         content: &Content,
         mut fields: Fields<'_>,
     ) -> Option<Commit> {
@@ -170,7 +172,7 @@ impl Reader {
 
 /// Whether the local WAL has a commit in `range` that `counts`. Returns `None` if a part of that WAL cannot be read.
 #[must_use]
-pub fn any_in(
+pub(crate) fn any_in(
     wal: &LocalWal,
     version: PgVersion,
     range: std::ops::Range<Lsn>,

@@ -5,14 +5,16 @@ use std::ops::{Deref, Range};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
+use howdah_core::types::{Lsn, PgVersion, Segment, Timeline};
+use howdah_core::wal::history::Layout;
+use howdah_core::wal::replayed::Files;
+
 use super::archive;
 use super::history::{history_file, read_history};
 use crate::Settings;
 use crate::control::ControlData;
-use crate::types::{Lsn, PgVersion, Segment, Timeline};
-use howdah_core::wal::history::Layout;
+
 pub use howdah_core::wal::history::{DivergencePoint, Lineage};
-use howdah_core::wal::replayed::Files;
 
 /// The WAL files of a data directory, as one history sees them.
 #[derive(Debug, Clone)]
@@ -53,7 +55,7 @@ impl LocalWal {
 
     /// The same history, with its files in another directory.
     #[must_use]
-    pub fn moved_to(&self, directory: PathBuf) -> LocalWal {
+    pub(crate) fn moved_to(&self, directory: PathBuf) -> LocalWal {
         LocalWal {
             directory,
             ..self.clone()

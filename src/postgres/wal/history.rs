@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use howdah_core::types::history::{HistoryEntry, parse_history};
+use howdah_core::types::{PgVersion, Timeline};
+
 use super::archive;
 use crate::Settings;
-use crate::types::history::{HistoryEntry, parse_history};
-use crate::types::{PgVersion, Timeline};
 
 /// The path of a timeline's history file in the data directory.
 #[must_use]

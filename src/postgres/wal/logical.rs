@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::slots::PresentSlot;
+use howdah_core::types::{Lsn, PgVersion};
+
 use crate::Settings;
 use crate::control;
 use crate::files::conninfo::Upstream;
-use crate::slots::PresentSlot;
 use crate::sql::{Session, SqlError, Target};
-use crate::types::{Lsn, PgVersion};
 
 /// Opens a session on the leader, with the rights to read its files. Fails if the server at that address belongs to another cluster.
 pub(crate) async fn ask_leader(

@@ -6,11 +6,12 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
+use howdah_core::types::{Lsn, PgVersion, Timeline};
+
 use crate::Settings;
 use crate::control::{self, wal_file};
 use crate::files::conninfo::Upstream;
 use crate::sql::{SqlError, Target};
-use crate::types::{Lsn, PgVersion, Timeline};
 use crate::wal::older_wal::segment_number;
 
 /// The size of a WAL page. A page begins with magic, flags, timeline and its own position (`XLogPageHeaderData` in PostgreSQL's `xlog_internal.h`).

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use howdah_core::types::Lsn;
+use howdah_support::durable;
+
 use crate::control::ControlData;
 use crate::directory;
 use crate::files::write::FileError;
 use crate::sql::{Session, SqlError};
-use crate::support::durable;
-use crate::types::Lsn;
 use crate::wal::remote_files::{download, list};
 use crate::wal::spool::Spool;
 
@@ -183,7 +184,7 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
 ///
 /// # Errors
 /// A file cannot be renamed or written.
-pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
+pub(crate) fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
     let wal = super::directory_of(data_dir);
     for name in names_in(&wal)? {
         let Some(segment) = name.strip_prefix(TEMP_FILE_PREFIX) else {

@@ -7,9 +7,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
 use crc32c::crc32c_append;
+use howdah_core::types::{Lsn, PgVersion, Timeline};
 
 use super::content::LocalWal;
-use crate::types::{Lsn, PgVersion, Timeline};
 
 /// The first version with this layout and checksum.
 pub const READABLE_SINCE: PgVersion = PgVersion(90_500);
@@ -30,7 +30,7 @@ const CHUNK_BYTES: u64 = 128 * 1024;
 
 /// One valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Record {
+pub struct WalRecord {
     pub start: Lsn,
     /// The end of its own bytes.
     pub end: Lsn,
@@ -52,9 +52,9 @@ pub enum Kind {
 /// What reading the WAL has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct End {
-    pub last: Record,
+    pub last: WalRecord,
     /// The last record with the time of day in it. Two histories can end with the same record of any other kind.
-    pub last_dated: Option<Record>,
+    pub last_dated: Option<WalRecord>,
     /// How far the WAL may reach, if the record after `last` was written only in part.
     pub reach: Lsn,
     /// A valid record follows that names another record than `last` as its predecessor. PostgreSQL logs "incorrect prev-link".
@@ -69,7 +69,7 @@ pub fn end_from(wal: &LocalWal, start: Lsn) -> Option<End> {
 
 /// Like [`end_from`], from the first record that begins in the segment at `segment` or later.
 #[must_use]
-pub fn end_from_segment(wal: &LocalWal, segment: Lsn) -> Option<End> {
+pub(crate) fn end_from_segment(wal: &LocalWal, segment: Lsn) -> Option<End> {
     let first = Reader::open(wal, segment)?.first_record_from(segment.0)?;
     end_from(wal, Lsn(first))
 }
@@ -118,7 +118,7 @@ pub(super) fn visit_segment(
     wal: &LocalWal,
     segment: Lsn,
     managers: &'static [u8],
-    mut visit: impl FnMut(Record, &Content),
+    mut visit: impl FnMut(WalRecord, &Content),
 ) -> bool {
     let Some(mut reader) = Reader::open(wal, segment) else {
         return false;
@@ -260,7 +260,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The record at `start`, or the first of the page that begins there, if it is whole and its checksum is right.
-    fn record(&mut self, mut start: u64) -> Option<Record> {
+    fn record(&mut self, mut start: u64) -> Option<WalRecord> {
         'record: loop {
             if start.is_multiple_of(self.page_bytes) {
                 start = self
@@ -321,7 +321,7 @@ impl<'a> Reader<'a> {
                 (1, kind) if kind & 0x70 <= 0x40 => (Kind::Dated, ALIGNMENT),
                 _ => (Kind::Other, ALIGNMENT),
             };
-            return Some(Record {
+            return Some(WalRecord {
                 start: Lsn(start),
                 end: Lsn(at),
                 next: Lsn(at.next_multiple_of(rounded_to)),

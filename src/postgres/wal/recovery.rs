@@ -4,11 +4,12 @@
 use std::fs;
 use std::ops::Range;
 
+use howdah_core::types::{Lsn, PgVersion};
+
 use super::content::LocalWal;
 use super::records;
 use crate::control::ControlData;
 use crate::process::pidfile::{self, Found};
-use crate::types::{Lsn, PgVersion};
 use crate::{Settings, promote};
 
 /// The WAL from the last checkpoint to the last local segment.

@@ -9,9 +9,10 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
+use howdah_core::types::{PgVersion, Timeline};
+
 use super::content::LocalWal;
 use super::names;
-use crate::types::{PgVersion, Timeline};
 use crate::{Settings, control};
 
 /// How many files PostgreSQL reuses for the new timeline.
@@ -59,8 +60,9 @@ fn unlink_surplus(wal: &LocalWal) -> io::Result<Vec<File>> {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::types::Lsn;
+
     use super::*;
-    use crate::types::Lsn;
     use crate::wal::content::Lineage;
 
     #[test]

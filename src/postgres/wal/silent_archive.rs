@@ -7,12 +7,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use rustix::process::Signal;
 
-use crate::clock;
 use crate::process::{Postmaster, Process};
 use crate::promote::{receivers, titled};
-use crate::types::Moment;
 
 /// The timeout for a file, until one has timed out. A responsive archive needs a fraction of it.
 const FILE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,15 +17,16 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
+use howdah_core::slots::LogicalSlot;
+use howdah_core::types::{Lsn, PgVersion};
+use howdah_support::durable;
+
 use crate::Settings;
 use crate::control::ControlData;
 use crate::files::conninfo::Upstream;
 use crate::files::write;
 use crate::files::write::FileError;
-use crate::slots::LogicalSlot;
 use crate::sql::{Session, SqlError, Target};
-use crate::support::durable;
-use crate::types::{Lsn, PgVersion};
 use crate::wal::logical::ask_leader;
 use crate::wal::older_wal::{self, Span, WalError};
 

@@ -1,12 +1,12 @@
-//! The replication slots that the server has, and the statements for each step of the plan (`crate::slots`).
+//! The replication slots that the server has, and the statements for each step of the plan (`howdah_core::slots`).
 
+use howdah_core::slots::{PresentSlot, SlotAction};
+use howdah_core::types::{Lsn, PgVersion};
 use tokio_postgres::Client;
 
 use super::upstream::UpstreamWal;
 use crate::Settings;
-use crate::slots::{PresentSlot, SlotAction};
 use crate::sql::{SqlError, Target};
-use crate::types::{Lsn, PgVersion};
 
 /// Reads all slots that are not temporary.
 ///

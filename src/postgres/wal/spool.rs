@@ -19,16 +19,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use howdah_core::types::{PgVersion, Segment, Timeline};
+use howdah_core::wal::custody::{Change, HistoryFile, Place, WalInventory};
+use howdah_core::wal::history::Layout;
+use howdah_support::durable;
+use howdah_support::threads::spawn_blocking_with;
+
 use super::{if_present, names, remote_files};
 use crate::directory::{self, Removal, disk, free_space};
 use crate::files::atomic_write::sync_directory;
 use crate::files::write::FileError;
 use crate::sql::{Session, SqlError};
-use crate::support::durable;
-use crate::support::threads::spawn_blocking_with;
-use crate::types::{PgVersion, Segment, Timeline};
-use howdah_core::wal::custody::{Change, HistoryFile, Place, WalInventory};
-use howdah_core::wal::history::Layout;
 
 const STATUSES: &str = "archive_status";
 const READY: &str = "ready";
@@ -192,7 +193,7 @@ impl Spool {
         Ok(queue.find(|it| !self.mark(it, INHERITED).exists()))
     }
 
-    pub fn enqueue(&self, name: &str) -> io::Result<()> {
+    pub(crate) fn enqueue(&self, name: &str) -> io::Result<()> {
         File::create(self.mark(name, READY)).map(drop)
     }
 
@@ -229,7 +230,7 @@ impl Spool {
     }
 
     /// Makes PostgreSQL keep the files that the archive has too.
-    pub fn forget_archived(&self) -> io::Result<()> {
+    pub(crate) fn forget_archived(&self) -> io::Result<()> {
         (self.marked(&[DONE])?.iter()).try_for_each(|it| remove(&self.mark(it, DONE)))
     }
 
@@ -490,8 +491,9 @@ impl Remote {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::types::Lsn;
+
     use super::*;
-    use crate::types::Lsn;
 
     fn segment(number: u32) -> Segment {
         format!("00000001{number:016X}").parse().unwrap()

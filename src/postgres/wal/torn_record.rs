@@ -7,6 +7,8 @@
 use std::ops::Range;
 
 use anyhow::Context as _;
+use howdah_core::types::{Lsn, PgVersion};
+use howdah_core::wal::history::Layout;
 
 use super::content::{Lineage, LocalWal};
 use super::spool::Spool;
@@ -14,9 +16,7 @@ use super::{missing_wal, remote_files};
 use crate::files::conninfo::Upstream;
 use crate::process::pidfile::{self, Found};
 use crate::sql::Target;
-use crate::types::{Lsn, PgVersion};
 use crate::{Settings, control};
-use howdah_core::wal::history::Layout;
 
 /// Writes and flushes a little WAL, without waiting for a standby.
 const WRITE_SQL: &str =

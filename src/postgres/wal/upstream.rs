@@ -5,11 +5,11 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use howdah_core::types::{Lsn, Timeline};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufStream};
 
+use crate::protocol::wire::{Stream, error_code};
 use crate::sql::{Session, SqlError, quote_identifier};
-use crate::types::{Lsn, Timeline};
-use crate::wire::{Stream, error_code};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server sends at most 16 pages in one message, and a page has at most 64 kB.

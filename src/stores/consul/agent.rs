@@ -7,23 +7,23 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use howdah_config::Consul;
+use howdah_core::backoff::Backoff;
+use howdah_core::mutex::lock;
+use howdah_core::percent;
+use howdah_core::types::Moment;
+use howdah_member::dcs::keys::{Keys, LEADER};
+use howdah_member::dcs::{DcsError, Identity};
+use howdah_support::clock;
+use howdah_tls::client::Tls;
 use hyper::Method;
 use rand::Rng as _;
 use serde_json::{Value, json};
 
 use super::service::{RegisteredService, Request as ServiceRequest};
-use crate::backoff::Backoff;
 use crate::calls::{Failure, RequestKind, SharedTimings};
-use crate::clock;
-use crate::config;
 use crate::copy::{Contents, Stored};
 use crate::http::{Answer, NoAnswer, Request, Server};
-use crate::keys::{Keys, LEADER};
-use crate::mutex::lock;
-use crate::percent;
-use crate::tls::client::Tls;
-use crate::types::Moment;
-use crate::{DcsError, Identity};
 
 /// The outcome of a transaction that Consul answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,13 +108,13 @@ impl Op {
 pub(super) struct Agent {
     server: Server,
     /// The token, data centre and consistency mode in it can change while this node runs.
-    access: Mutex<config::Consul>,
+    access: Mutex<Consul>,
     pub(super) timings: SharedTimings,
 }
 
 impl Agent {
     pub(super) fn new(
-        settings: &config::Consul,
+        settings: &Consul,
         tls: &Arc<Tls>,
         identity: &Identity,
     ) -> anyhow::Result<Self> {
@@ -126,7 +126,7 @@ impl Agent {
     }
 
     /// Sets the token, data centre and consistency mode for later requests.
-    pub(super) fn set_access(&self, settings: &config::Consul) {
+    pub(super) fn set_access(&self, settings: &Consul) {
         *lock(&self.access) = settings.clone();
     }
 

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use howdah_core::types::{MemberName, Moment};
 use serde_json::{Value, json};
 
 use super::ServiceSettings;
-use crate::types::{MemberName, Moment};
 
 /// A request to the Consul agent.
 #[derive(Debug, Clone, PartialEq)]

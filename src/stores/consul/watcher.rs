@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_member::dcs::keys::Keys;
+use howdah_support::clock;
+
 use super::agent::Agent;
 use crate::calls::Failure;
-use crate::clock;
 use crate::copy::{KeyCache, heartbeat};
-use crate::keys::Keys;
 
 /// Runs for as long as the store's handle lives.
 pub(super) async fn run(agent: Arc<Agent>, copy: Arc<KeyCache>, keys: Keys) {
@@ -68,13 +69,13 @@ mod tests {
 
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
+    use howdah_config::{Consul, TlsFiles};
+    use howdah_member::dcs::Identity;
+    use howdah_tls::client::Tls;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::Identity;
-    use crate::config::{Consul, TlsFiles};
-    use crate::tls::client::Tls;
 
     /// Returns a local listener, an `Agent` that connects to it, and the cluster's keys.
     async fn agent(consistency: &str) -> (TcpListener, Agent, Keys) {

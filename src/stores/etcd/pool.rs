@@ -8,25 +8,26 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use howdah_config::Etcd;
+use howdah_core::backoff::Backoff;
+use howdah_core::mutex::lock;
+use howdah_core::secret::Secret;
+use howdah_core::types::{MemberName, Moment};
+use howdah_member::dcs::{DcsError, Identity};
+use howdah_support::clock;
+use howdah_tls::client::Tls;
 use hyper::Method;
 use rand::Rng as _;
 use rand::seq::SliceRandom as _;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::backoff::Backoff;
 use crate::calls::{Failure, RequestKind, SharedTimings};
-use crate::clock;
-use crate::config::{self, Secret};
 use crate::etcd_hosts;
 use crate::etcd_hosts::preferred;
 use crate::etcd_hosts::schedule::Schedule;
 use crate::etcd_hosts::srv::{self, Srv};
 use crate::http::{Answer, Lines, NoAnswer, Request, Server};
-use crate::mutex::lock;
-use crate::tls::client::Tls;
-use crate::types::{MemberName, Moment};
-use crate::{DcsError, Identity};
 
 /// Converts a failure for callers that treat all failures as "the store could not answer".
 pub(super) fn into_error(failure: Failure) -> DcsError {
@@ -93,7 +94,7 @@ fn basic((user, password): (String, Secret)) -> String {
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Pool {
-    pub(super) fn new(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Self> {
+    pub(super) fn new(identity: &Identity, settings: &Etcd) -> anyhow::Result<Self> {
         let pool = Pool {
             me: identity.name.clone(),
             configured: etcd_hosts::settings::urls(settings)?,

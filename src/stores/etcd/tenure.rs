@@ -8,8 +8,8 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::mutex::lock;
-use crate::types::Moment;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
 
 /// What this node has observed of the leader key.
 #[derive(Debug, Default)]

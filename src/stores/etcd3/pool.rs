@@ -12,25 +12,25 @@ use etcd_client::{
     Client, ConnectOptions, DeleteResponse, Error, GetResponse, LeaseGrantResponse,
     MemberListResponse, ResponseHeader, TxnResponse,
 };
+use howdah_core::backoff::Backoff;
+use howdah_core::mutex::lock;
+use howdah_core::secret::Secret;
+use howdah_core::types::{MemberName, Moment};
+use howdah_member::dcs::{DcsError, Identity};
+use howdah_support::clock;
+use howdah_tls::alert::is_certificate_rejected;
+use howdah_tls::client::Tls;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tonic::Code;
 use tonic::codegen::http::Uri;
 
 use super::transport::{self, Timeouts};
-use crate::backoff::Backoff;
 use crate::calls::SharedTimings;
-use crate::clock;
-use crate::config::{self, Secret};
 use crate::etcd_hosts;
 use crate::etcd_hosts::preferred;
 use crate::etcd_hosts::schedule::Schedule;
 use crate::etcd_hosts::srv::{self, Srv};
-use crate::mutex::lock;
-use crate::tls::alert::is_certificate_rejected;
-use crate::tls::client::Tls;
-use crate::types::{MemberName, Moment};
-use crate::{DcsError, Identity};
 
 /// Why there is no answer, or only a negative one.
 #[derive(Debug)]
@@ -181,7 +181,7 @@ const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Pool {
-    pub(super) fn new(identity: &Identity, settings: &config::Etcd) -> anyhow::Result<Self> {
+    pub(super) fn new(identity: &Identity, settings: &howdah_config::Etcd) -> anyhow::Result<Self> {
         let (srv, urls) = (
             etcd_hosts::settings::srv(settings),
             etcd_hosts::settings::urls(settings)?,

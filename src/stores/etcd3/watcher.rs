@@ -10,12 +10,12 @@ use etcd_client::{
     EventType, GetOptions, GetResponse, KeyValue, SortOrder, SortTarget, WatchOptions,
     WatchResponse,
 };
+use howdah_core::cluster::Cluster;
+use howdah_core::types::{Moment, Revision};
+use howdah_member::dcs::keys::Keys;
 
 use super::pool::{Failure, Pool, RequestKind, error};
-use crate::cluster::Cluster;
 use crate::copy::{self, Contents, KeyCache, Stored, Summary};
-use crate::keys::Keys;
-use crate::types::{Moment, Revision};
 
 /// The delay before a broken watch is restarted. `DENIED_RETRY_DELAY` applies instead if access was denied.
 const RETRY_DELAY: Duration = Duration::from_millis(250);

@@ -5,9 +5,8 @@
 
 use std::net::{IpAddr, UdpSocket};
 
+use howdah_core::types::MemberName;
 use hyper::Uri;
-
-use crate::types::MemberName;
 
 /// The index of the node that this member asks first. A client without a name (ctl) gets the first node.
 pub(crate) fn index(me: Option<&MemberName>, urls: &[String]) -> usize {

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use howdah_member::dcs::Timings;
 use tokio::sync::Notify;
-
-use crate::Timings;
 
 /// The delay before each discovery. Failures come in bursts, because other nodes fail or other requests notice, and one discovery covers them all.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(1);

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use howdah_config::Etcd;
+use howdah_tls::client::{Identity, Tls, Trust};
+
 use super::address;
 use super::srv::Srv;
-use crate::config::Etcd;
-use crate::tls::client::{Identity, Tls, Trust};
 
 /// The service records that name the hosts, if a domain is configured.
 pub(crate) fn srv(section: &Etcd) -> Option<Srv> {

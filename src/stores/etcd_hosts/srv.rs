@@ -6,13 +6,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use howdah_support::clock;
+use howdah_tls::client::Tls;
 use hyper::Method;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::clock;
 use crate::http::{Request, Server};
-use crate::tls::client::Tls;
 
 /// The DNS names under which SRV records are looked up.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use howdah_config::{Environment, yaml};
+use howdah_core::secret::Secret;
+use howdah_tls::client::{Identity, Tls, Trust};
+use howdah_tls::pem::Pem;
 use serde_json::{Value, json};
 
-use crate::config::{Environment, Secret, yaml};
 use crate::http::Server;
-use crate::tls::client::{Identity, Tls, Trust};
-use crate::tls::pem::Pem;
 use crate::tunnel::Proxy;
 
 /// The directory where Kubernetes mounts a pod's service account.
@@ -265,8 +266,9 @@ fn item<'a>(list: &'a Value, name: &str) -> Option<&'a Value> {
 
 #[cfg(test)]
 mod tests {
+    use howdah_config::FakeEnvironment;
+
     use super::*;
-    use crate::config::FakeEnvironment;
 
     const CONFIG: &str = "
 apiVersion: v1

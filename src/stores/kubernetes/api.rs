@@ -7,6 +7,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use howdah_core::backoff::Backoff;
+use howdah_core::mutex::lock;
+use howdah_core::percent;
+use howdah_core::types::Moment;
+use howdah_member::dcs::{DcsError, Timings};
+use howdah_support::clock;
 use hyper::Method;
 use rand::Rng as _;
 use serde_json::Value;
@@ -14,14 +20,8 @@ use tokio::sync::watch;
 
 use super::access::{Access, Credential};
 use super::object::{Object, version};
-use crate::backoff::Backoff;
 use crate::calls::{RequestKind, SharedTimings};
-use crate::clock;
 use crate::http::{Answer, Lines, NoAnswer, Request, Server};
-use crate::mutex::lock;
-use crate::percent;
-use crate::types::Moment;
-use crate::{DcsError, Timings};
 
 /// The content type of a patch. Null removes a value, and lists without a merge key are replaced.
 const PATCH: &str = "application/strategic-merge-patch+json";

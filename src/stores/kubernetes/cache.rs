@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use howdah_core::cluster::Cluster;
+use howdah_core::mutex::lock;
+use howdah_core::types::{MemberName, Moment};
+use howdah_member::dcs::wakeup;
+use howdah_support::clock;
 use tokio::sync::watch;
 
-use super::object::{Names, Object, Part, Record};
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::mutex::lock;
-use crate::types::{MemberName, Moment};
-use crate::wakeup;
+use super::object::{LeaderAnnotations, Names, Object, Part};
 
 /// The two kinds of objects that are listed and watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ struct State {
     state: Collection,
     pods: Collection,
     /// The leader's record as last seen, and when this node first saw it.
-    seen: Option<(Record, Moment)>,
+    seen: Option<(LeaderAnnotations, Moment)>,
 }
 
 /// The local copy of the cluster's objects, with the channel that notifies subscribers of changes.
@@ -217,7 +217,7 @@ impl Cache {
 
     fn track_leader_record(&self, state: &mut State) {
         let name = self.names.name(Part::Leader);
-        let record = state.state.objects.get(&name).map(Record::of);
+        let record = state.state.objects.get(&name).map(LeaderAnnotations::of);
         match (record, &state.seen) {
             (None, _) => state.seen = None,
             (Some(record), Some((seen, _))) if record == *seen => {}

@@ -3,29 +3,29 @@
 //! A write names the version that its decision was based on. After a conflict, it is retried with the new version only if the object still shows the
 //! same tenure of the same leader. The conflict then came only from a write to another annotation.
 
+use howdah_core::cluster::Leader;
+use howdah_core::types::{MemberName, Moment, Revision};
+use howdah_member::dcs::{Lease, LeaseToken, Refusal, Write};
+use howdah_support::clock;
 use serde_json::Value;
 
 use super::api::Failure;
-use super::object::{self, Object, Part, Record};
+use super::object::{self, LeaderAnnotations, Object, Part};
 use super::{Kubernetes, MAX_ATTEMPTS, failed, is_as_written};
 use crate::calls::nameless;
-use crate::clock;
-use crate::cluster::Leader;
-use crate::types::{MemberName, Moment, Revision};
-use crate::{Lease, LeaseToken, Refusal, Write};
 
 fn lease(object: &Object) -> Lease {
     Lease {
         token: LeaseToken {
             // The session contains `acquireTime`, which distinguishes this lease from an earlier one of the same member.
-            session: Record::of(object).session(),
+            session: LeaderAnnotations::of(object).session(),
             revision: Some(Revision(object.version)),
         },
     }
 }
 
 /// Computes the new leader record and the new `subsets`, if any, from the current leader object.
-type Change<'a> = dyn Fn(&Object) -> (Record, Option<Value>) + Send + Sync + 'a;
+type Change<'a> = dyn Fn(&Object) -> (LeaderAnnotations, Option<Value>) + Send + Sync + 'a;
 
 impl Kubernetes {
     fn ttl_seconds(&self) -> u64 {
@@ -86,10 +86,10 @@ impl Kubernetes {
         &self,
         deadline: Moment,
         mut current: Object,
-        same: fn(&Record, &Record) -> bool,
+        same: fn(&LeaderAnnotations, &LeaderAnnotations) -> bool,
         change: &Change<'_>,
     ) -> Write<Object> {
-        let first = Record::of(&current);
+        let first = LeaderAnnotations::of(&current);
         for _ in 0..MAX_ATTEMPTS {
             let (record, subsets) = change(&current);
             let annotations = record.annotations();
@@ -124,7 +124,7 @@ impl Kubernetes {
             if is_as_written(&object, &annotations) {
                 return Write::Done(object);
             }
-            if !same(&Record::of(&object), &first) {
+            if !same(&LeaderAnnotations::of(&object), &first) {
                 return Write::Refused(Refusal::Precondition);
             }
             // An unanswered request may still be in flight. It names the same version, so it is applied either before the next attempt or never.
@@ -155,7 +155,7 @@ impl Kubernetes {
             return Write::Refused(Refusal::Precondition);
         }
         let Some(current) = current else {
-            let record = Record::default()
+            let record = LeaderAnnotations::default()
                 .held_by(me, self.ttl_seconds(), clock::wall())
                 .signed(&self.process);
             let annotations = record.annotations();
@@ -183,15 +183,15 @@ impl Kubernetes {
     async fn write_leader_from(&self, deadline: Moment, current: Object, me: &str) -> Write<Lease> {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let write_leader = |object: &Object| {
-            let record = Record::of(object).held_by(me, ttl, now);
+            let record = LeaderAnnotations::of(object).held_by(me, ttl, now);
             (record.signed(&self.process), self.routes(Some(object)))
         };
-        let changed = self.change_leader(deadline, current, Record::eq, &write_leader);
+        let changed = self.change_leader(deadline, current, LeaderAnnotations::eq, &write_leader);
         changed.await.map(|object| lease(&object))
     }
 
     fn is_mine(&self, object: &Object, tenure: Option<&str>) -> bool {
-        let record = Record::of(object);
+        let record = LeaderAnnotations::of(object);
         let me = self.name.as_ref().map(MemberName::as_str);
         me.is_some() && record.leader.as_deref() == me && record.acquired.as_deref() == tenure
     }
@@ -201,7 +201,7 @@ impl Kubernetes {
         &self,
         deadline: Moment,
         lease: &Lease,
-        change: impl Fn(&Object) -> (Record, Option<Value>) + Send + Sync,
+        change: impl Fn(&Object) -> (LeaderAnnotations, Option<Value>) + Send + Sync,
     ) -> Write<Object> {
         let session = lease.token.session.as_deref();
         let tenure = session.and_then(|it| Some(it.split_once('@')?.1));
@@ -210,8 +210,13 @@ impl Kubernetes {
             Write::Done(current) => current,
             other => return other,
         };
-        self.change_leader(deadline, current, Record::is_same_tenure, &change)
-            .await
+        self.change_leader(
+            deadline,
+            current,
+            LeaderAnnotations::is_same_tenure,
+            &change,
+        )
+        .await
     }
 
     /// Obtains the lease for a key that already holds this member's name.
@@ -220,8 +225,9 @@ impl Kubernetes {
             return Write::Refused(Refusal::Precondition);
         }
         let deadline = self.api.timings.deadline();
-        let mine =
-            |object: &Object| Record::of(object).leader.as_deref() == Some(leader.name.as_str());
+        let mine = |object: &Object| {
+            LeaderAnnotations::of(object).leader.as_deref() == Some(leader.name.as_str())
+        };
         let current = match self.leader_object_if(deadline, mine).await {
             Write::Done(current) => current,
             other => return other.map(|object| lease(&object)),
@@ -231,10 +237,17 @@ impl Kubernetes {
         }
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let changed = self
-            .change_leader(deadline, current, Record::is_same_tenure, &|object| {
-                let record = Record::of(object).renewed(ttl, now).signed(&self.process);
-                (record, self.routes(Some(object)))
-            })
+            .change_leader(
+                deadline,
+                current,
+                LeaderAnnotations::is_same_tenure,
+                &|object| {
+                    let record = LeaderAnnotations::of(object)
+                        .renewed(ttl, now)
+                        .signed(&self.process);
+                    (record, self.routes(Some(object)))
+                },
+            )
             .await;
         changed.map(|object| lease(&object))
     }
@@ -247,7 +260,7 @@ impl Kubernetes {
         };
         let deadline = self.api.timings.deadline();
         let unchanged = |object: &Object| {
-            let holder = Record::of(object).leader;
+            let holder = LeaderAnnotations::of(object).leader;
             object.version == from.revision.0 && holder.as_deref() == Some(from.name.as_str())
         };
         match self.leader_object_if(deadline, unchanged).await {
@@ -274,7 +287,9 @@ impl Kubernetes {
         }
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let renewed = self.update_if_held(deadline, lease, |object| {
-            let record = Record::of(object).renewed(ttl, now).signed(&self.process);
+            let record = LeaderAnnotations::of(object)
+                .renewed(ttl, now)
+                .signed(&self.process);
             (record, self.routes(Some(object)))
         });
         renewed.await.map(|_| ())
@@ -283,9 +298,9 @@ impl Kubernetes {
     /// Releases the key, so that any member can take it.
     pub(super) async fn release_key(&self, lease: &Lease) -> Write {
         let released = self.update_if_held(self.api.timings.deadline(), lease, |object| {
-            let record = Record {
+            let record = LeaderAnnotations {
                 leader: None,
-                ..Record::of(object)
+                ..LeaderAnnotations::of(object)
             };
             (record, self.routes_nowhere(object))
         });
@@ -296,7 +311,7 @@ impl Kubernetes {
     pub(super) async fn hand_over_key(&self, lease: &Lease, candidate: &MemberName) -> Write {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let given = self.update_if_held(self.api.timings.deadline(), lease, |object| {
-            let record = Record::of(object).held_by(candidate.as_str(), ttl, now);
+            let record = LeaderAnnotations::of(object).held_by(candidate.as_str(), ttl, now);
             (record, self.routes_nowhere(object))
         });
         given.await.map(|_| ())

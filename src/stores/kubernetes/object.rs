@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use howdah_core::cluster::wire::{self, Entry};
+use howdah_core::cluster::{Cluster, Member};
+use howdah_core::types::{PgState, Revision, Role, WallTime};
+use howdah_member::dcs::{Document, keys};
 use serde_json::{Map, Value, json};
-
-use crate::cluster::wire::{self, Entry};
-use crate::cluster::{Cluster, Member};
-use crate::types::{PgState, Revision, Role, WallTime};
-use crate::{Document, keys};
 
 /// The label that holds an object's Citus group.
 const GROUP_LABEL: &str = "citus-group";
@@ -121,7 +120,7 @@ pub(super) fn time_text(at: WallTime) -> String {
 
 /// The annotations that show who leads. They change with each renewal, and the lease's age is the time since this node saw them change.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Record {
+pub(super) struct LeaderAnnotations {
     pub(super) leader: Option<String>,
     pub(super) acquired: Option<String>,
     pub(super) renewed: Option<String>,
@@ -131,10 +130,10 @@ pub(super) struct Record {
     pub(super) renewed_by: Option<String>,
 }
 
-impl Record {
+impl LeaderAnnotations {
     pub(super) fn of(object: &Object) -> Self {
         let text = |name| object.annotation(name).map(str::to_owned);
-        Record {
+        LeaderAnnotations {
             leader: text("leader").filter(|name| !name.is_empty()),
             acquired: text("acquireTime"),
             renewed: text("renewTime"),
@@ -145,17 +144,17 @@ impl Record {
     }
 
     /// Whether one leader has held the key from one record to the other, with or without renewals.
-    pub(super) fn is_same_tenure(&self, other: &Record) -> bool {
+    pub(super) fn is_same_tenure(&self, other: &LeaderAnnotations) -> bool {
         self.leader == other.leader && self.acquired == other.acquired
     }
 
     /// The record with which the member `me` takes the key after this record.
-    pub(super) fn held_by(&self, me: &str, ttl: u64, now: WallTime) -> Record {
+    pub(super) fn held_by(&self, me: &str, ttl: u64, now: WallTime) -> LeaderAnnotations {
         let now = time_text(now);
         let again = self.leader.as_deref() == Some(me);
         let before = self.transitions.as_deref().and_then(|it| it.parse().ok());
         let transitions = before.map_or(0, |count: u64| count.saturating_add(u64::from(!again)));
-        Record {
+        LeaderAnnotations {
             leader: Some(me.to_owned()),
             acquired: self
                 .acquired
@@ -170,8 +169,8 @@ impl Record {
     }
 
     /// The record that the present leader writes to renew its lease.
-    pub(super) fn renewed(&self, ttl: u64, now: WallTime) -> Record {
-        Record {
+    pub(super) fn renewed(&self, ttl: u64, now: WallTime) -> LeaderAnnotations {
+        LeaderAnnotations {
             renewed: Some(time_text(now)),
             ttl: Some(ttl.to_string()),
             ..self.clone()
@@ -179,7 +178,7 @@ impl Record {
     }
 
     /// Names the process that holds the key under this renewal.
-    pub(super) fn signed(mut self, process: &str) -> Record {
+    pub(super) fn signed(mut self, process: &str) -> LeaderAnnotations {
         self.renewed_by = self.renewed.as_ref().map(|at| format!("{process}@{at}"));
         self
     }
@@ -425,7 +424,7 @@ impl Names {
         for object in objects {
             let is = |part| object.name == self.name_in(part, group);
             if is(Part::Leader) {
-                let record = Record::of(object);
+                let record = LeaderAnnotations::of(object);
                 session = record.session();
                 leader = record.leader.map(|name| (name, object.version));
                 if holds(object, Document::Status) {

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::backoff::Backoff;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use serde_json::Value;
 
 use super::api::{Api, Failure};
 use super::cache::{Cache, Kind};
 use super::object::{Object, version};
-use crate::backoff::Backoff;
-use crate::clock;
-use crate::types::Moment;
 
 /// How long one watch lasts.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(300);

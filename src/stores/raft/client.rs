@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use howdah_core::secret::Secret;
+use howdah_core::types::Moment;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::messages::{Reply, Request};
 use super::peer::{Peer, PeerSettings, ProblemLog};
-use super::state::{Action, Command, Outcome, Record, RequestId};
+use super::state::{Action, Command, Outcome, RequestId, StoredKey};
 use super::transport::{Credentials, Introduction};
-use crate::config::Secret;
-use crate::types::Moment;
 
 /// How long to wait for one node's answer before asking the next node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -135,7 +135,7 @@ impl Client {
         &self,
         prefix: &str,
         deadline: Moment,
-    ) -> Result<Vec<(String, Record)>, String> {
+    ) -> Result<Vec<(String, StoredKey)>, String> {
         let request = |budget| Request::Read {
             prefix: prefix.to_owned(),
             budget,
@@ -186,7 +186,7 @@ impl NodePool {
                 credentials: Arc::clone(&self.credentials),
                 greeted: Arc::new(|_| {}),
                 timeout: CONNECT_TIMEOUT,
-                clock: crate::clock::now,
+                clock: howdah_support::clock::now,
                 troubles: Arc::clone(&self.troubles),
             })
         });
@@ -201,7 +201,7 @@ impl NodePool {
     ) -> Result<Reply, String> {
         let mut why = "no time left".to_owned();
         loop {
-            let left = crate::clock::now().until(deadline);
+            let left = howdah_support::clock::now().until(deadline);
             if left.is_zero() {
                 return Err(why);
             }

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
+use howdah_core::mutex::lock;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{
     EntryPayload, ErrorSubject, ErrorVerb, LogId, RaftLogReader, StorageError, StoredMembership,
@@ -28,7 +29,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::state::{Command, Outcome};
-use crate::mutex::lock;
+
 pub(crate) use machine::{Machine, Shared};
 
 openraft::declare_raft_types!(
@@ -157,7 +158,7 @@ impl Directory {
 /// Replaces a file as a whole and durably: after a crash it has the old or the new content. Blocking.
 fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let draft = directory.join(format!("{name}.new"));
-    crate::support::durable::replace(&directory.join(name), &draft, 0o600, bytes)
+    howdah_support::durable::replace(&directory.join(name), &draft, 0o600, bytes)
 }
 
 /// One record of the log file.
@@ -627,13 +628,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::types::Moment;
+    use openraft::RaftSnapshotBuilder as _;
+    use openraft::storage::RaftStateMachine as _;
     use openraft::testing::{StoreBuilder, Suite};
 
     use super::*;
     use crate::raft::state::{Action, Change, RequestId};
-    use crate::types::Moment;
-    use openraft::RaftSnapshotBuilder as _;
-    use openraft::storage::RaftStateMachine as _;
 
     struct Fresh;
 
@@ -649,7 +650,7 @@ mod tests {
 
     async fn open(path: &Path) -> anyhow::Result<(LogStore, Machine)> {
         let directory = Arc::new(Directory::open(path)?);
-        let shared = Shared::new(crate::clock::now);
+        let shared = Shared::new(howdah_support::clock::now);
         let machine = Machine::open(&directory, &shared).await?;
         Ok((
             LogStore::open(&directory, &shared, &machine).await?,
@@ -801,13 +802,13 @@ mod tests {
     async fn a_snapshot_survives_and_is_checked() {
         let scratch = tempfile::tempdir().unwrap();
         let directory = Arc::new(Directory::open(scratch.path()).unwrap());
-        let shared = Shared::new(crate::clock::now);
+        let shared = Shared::new(howdah_support::clock::now);
         let mut machine = Machine::open(&directory, &shared).await.unwrap();
         machine.apply([entry(1, "a")]).await.unwrap();
         let mut builder = machine.get_snapshot_builder().await;
         builder.build_snapshot().await.unwrap();
 
-        let again = Shared::new(crate::clock::now);
+        let again = Shared::new(howdah_support::clock::now);
         Machine::open(&directory, &again).await.unwrap();
         assert_eq!(
             again.read(|p| p.state.clone()),

@@ -5,11 +5,12 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use super::Settings;
-use super::disk::DIRECTORY_NAME;
-use crate::support::durable;
+use howdah_support::durable;
 
-fn record(settings: &Settings) -> PathBuf {
+use super::NodeSettings;
+use super::disk::DIRECTORY_NAME;
+
+fn record(settings: &NodeSettings) -> PathBuf {
     settings
         .data_dir
         .join(DIRECTORY_NAME)
@@ -17,12 +18,12 @@ fn record(settings: &Settings) -> PathBuf {
 }
 
 /// Whether this node has a password, and has yet to see that every voter has it.
-pub(super) fn is_pending(settings: &Settings) -> bool {
+pub(super) fn is_pending(settings: &NodeSettings) -> bool {
     settings.password.is_some() && !settings.needs_password && record(settings).exists()
 }
 
 /// Brings the record in line with the settings of a node that starts.
-pub(super) fn note_start(settings: &Settings) -> io::Result<()> {
+pub(super) fn note_start(settings: &NodeSettings) -> io::Result<()> {
     let record = record(settings);
     match settings.password {
         None if !record.exists() => {
@@ -33,7 +34,7 @@ pub(super) fn note_start(settings: &Settings) -> io::Result<()> {
     }
 }
 
-pub(super) fn finish(settings: &Settings) -> io::Result<()> {
+pub(super) fn finish(settings: &NodeSettings) -> io::Result<()> {
     fs::remove_file(record(settings))?;
     fs::File::open(settings.data_dir.join(DIRECTORY_NAME))?.sync_all()
 }

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::state::{Change, REPLACED_PREFIX, Record, State};
-use crate::cluster::{Cluster, ForkKind, Initialize, wire};
-use crate::member_state::StoreCopy;
-use crate::types::Revision;
-use crate::{AloneRequest, Document};
+use howdah_core::cluster::{Cluster, ForkKind, Initialize, wire};
+use howdah_core::member_state::StoreCopy;
+use howdah_core::types::Revision;
+use howdah_member::dcs::Document;
+
+use super::state::{Change, REPLACED_PREFIX, State, StoredKey};
+use crate::AloneRequest;
 
 /// The documents that still hold once the other members are given up.
 const KEPT: [Document; 4] = [
@@ -29,7 +31,7 @@ pub(super) fn tells_ancestry(key: &str) -> bool {
 }
 
 /// Describes what a store with these records replaces or is a copy of. The other fields have their defaults.
-pub(super) fn ancestry(records: &BTreeMap<String, Record>) -> StoreCopy {
+pub(super) fn ancestry(records: &BTreeMap<String, StoredKey>) -> StoreCopy {
     let mut copy = StoreCopy::default();
     for (key, record) in records {
         copy.replaces

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::state::{Action, Change, Record};
-use crate::Document;
-use crate::cluster::wire::MEMBERS;
+use howdah_core::cluster::wire::MEMBERS;
+use howdah_member::dcs::Document;
+
+use super::state::{Action, Change, StoredKey};
 
 /// Follows the key of the member's document. Readers of the cluster ignore keys below a member's.
 const SUFFIX: &str = "/admitted-as";
@@ -39,7 +40,7 @@ fn member(key: &str) -> Option<&str> {
 }
 
 /// Adds the record to a write of a member's document, unless the store has it already.
-pub(super) fn add(action: &mut Action, admitted: Admitted, records: &BTreeMap<String, Record>) {
+pub(super) fn add(action: &mut Action, admitted: Admitted, records: &BTreeMap<String, StoredKey>) {
     let Action::Write { changes, .. } = action else {
         return;
     };
@@ -48,14 +49,14 @@ pub(super) fn add(action: &mut Action, admitted: Admitted, records: &BTreeMap<St
     };
     let record = format!("{key}{SUFFIX}");
     // The neighbour of one node may be a stranger to the next.
-    let stays = |it: &Record| it.value == admitted.text() || admitted == Admitted::Neighbour;
+    let stays = |it: &StoredKey| it.value == admitted.text() || admitted == Admitted::Neighbour;
     if member(key).is_some() && !records.get(&record).is_some_and(stays) {
         changes.push(Change::permanent(record, admitted.text()));
     }
 }
 
 /// Says why the store must admit strangers, if it must. A witness cannot tell whether the members of a stopped cluster are nodes.
-pub(super) fn why_open(records: &BTreeMap<String, Record>, is_witness: bool) -> Option<String> {
+pub(super) fn why_open(records: &BTreeMap<String, StoredKey>, is_witness: bool) -> Option<String> {
     records.iter().find_map(|(key, record)| {
         if let Some(name) = key.strip_suffix(SUFFIX).and_then(member) {
             let is_stranger = record.value == Admitted::Stranger.text();

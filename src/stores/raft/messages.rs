@@ -8,7 +8,7 @@ use openraft::{SnapshotMeta, Vote};
 use serde::{Deserialize, Serialize};
 
 use super::disk::{NodeId, TypeConfig};
-use super::state::{Command, Outcome, Record};
+use super::state::{Command, Outcome, StoredKey};
 use crate::voters::{StoreNode, VoterChange};
 
 /// What one node asks another.
@@ -167,7 +167,7 @@ pub(crate) enum Reply {
     /// Answers `Watch` with the change counter to pass as the next `after`.
     Changes(u64),
     /// Answers `Read`.
-    Records(Vec<(String, Record)>),
+    Records(Vec<(String, StoredKey)>),
     /// Answers `Voters`.
     Voters(Vec<StoreNode>),
     /// Answers `ChangeVoters` once the change is committed. Until then the answer is `Pending`, or `Rejected` if asking again is useless.

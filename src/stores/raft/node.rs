@@ -23,6 +23,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use howdah_core::member_state::StoreCopy;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::obstacle;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use openraft::metrics::RaftServerMetrics;
 use openraft::{BasicNode, LogId, Raft, ServerState, SnapshotPolicy};
@@ -40,11 +44,7 @@ use super::messages::{Reply, Request};
 use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Expirations, Outcome, RequestId};
 use super::transport::{Credentials, Introduction};
-use super::{Settings, first_password};
-use crate::member_state::StoreCopy;
-use crate::mutex::lock;
-use crate::support::obstacle;
-use crate::types::Moment;
+use super::{NodeSettings, first_password};
 
 /// The timeout of one request to the current leader, on a disk that is fast enough. After it, the leader is looked up again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,7 +59,7 @@ const KEEP_ENTRIES: u64 = 100;
 
 /// The parts of a node that other tasks may hold without keeping the node alive.
 struct NodeInfo {
-    settings: Settings,
+    settings: NodeSettings,
     id: Mutex<Option<NodeId>>,
     shared: Arc<Shared>,
     callers: Callers,
@@ -160,7 +160,10 @@ impl Drop for Running {
 ///
 /// # Errors
 /// Fails if the directory is unusable or in use, or if the address cannot be bound.
-pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::Result<Running> {
+pub(crate) async fn start(
+    settings: NodeSettings,
+    clock: fn() -> Moment,
+) -> anyhow::Result<Running> {
     let (data_dir, address) = (settings.data_dir.clone(), settings.self_addr.clone());
     let own = settings.clone();
     let (directory, file, awaits_password) = tokio::task::spawn_blocking(move || {
@@ -235,7 +238,7 @@ enum Route {
 }
 
 impl Node {
-    pub(crate) fn settings(&self) -> &Settings {
+    pub(crate) fn settings(&self) -> &NodeSettings {
         &self.who.settings
     }
 

@@ -4,13 +4,13 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::member_state::StoreCopy;
 use tokio::time::timeout;
 
 use super::client::Client;
 use super::disk::NodeId;
 use super::transport::{Credentials, Introduction};
-use super::{Settings, first_password, fork, peer, stored};
-use crate::member_state::StoreCopy;
+use super::{NodeSettings, first_password, fork, peer, stored};
 
 /// What [`ask`] sends in the place of a node's address. It calls before its own node listens, so behind NAT nothing shows who it is.
 pub(super) const ENQUIRY: &str = "enquiry";
@@ -22,7 +22,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const QUICK_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// The node at `address` and its copy of a store, if it has one. What that store replaces is known only if it has a majority.
-async fn ask(settings: &Settings, address: &str) -> io::Result<Option<(NodeId, StoreCopy)>> {
+async fn ask(settings: &NodeSettings, address: &str) -> io::Result<Option<(NodeId, StoreCopy)>> {
     let credentials = Credentials {
         introduction: Introduction {
             address: ENQUIRY.to_owned(),
@@ -39,7 +39,9 @@ async fn ask(settings: &Settings, address: &str) -> io::Result<Option<(NodeId, S
         return Ok(None);
     };
     let client = Client::with(vec![address.to_owned()], credentials);
-    let records = client.records("", crate::clock::now() + READ_TIMEOUT).await;
+    let records = client
+        .records("", howdah_support::clock::now() + READ_TIMEOUT)
+        .await;
     let copy = StoreCopy {
         identity,
         history: peer.history(),
@@ -51,7 +53,7 @@ async fn ask(settings: &Settings, address: &str) -> io::Result<Option<(NodeId, S
 }
 
 /// The partners that answer, with their copies.
-pub(super) async fn copies(settings: &Settings) -> Vec<(String, StoreCopy)> {
+pub(super) async fn copies(settings: &NodeSettings) -> Vec<(String, StoreCopy)> {
     let asked = settings.partners().into_iter().map(async |address| {
         let (_, copy) = ask(settings, &address).await.ok()??;
         Some((address, copy))
@@ -61,7 +63,7 @@ pub(super) async fn copies(settings: &Settings) -> Vec<(String, StoreCopy)> {
 
 /// The partner whose store `continue-alone` has put in the place of `own`, unless `own` still has a majority. A dead partner must not hold up a start,
 /// so only those count that answer at once.
-pub(crate) async fn successor(settings: &Settings, own: &StoreCopy) -> Option<String> {
+pub(crate) async fn successor(settings: &NodeSettings, own: &StoreCopy) -> Option<String> {
     let asked = settings.partners().into_iter().map(async |address| {
         let (_, copy) = timeout(QUICK_TIMEOUT, ask(settings, &address))
             .await
@@ -79,7 +81,7 @@ pub(crate) async fn successor(settings: &Settings, own: &StoreCopy) -> Option<St
 
 /// The partners that answer, except for those without a majority that have no vote in this node's store, or hold one that it has replaced. It reads
 /// this node's directory, and blocks meanwhile.
-pub(crate) async fn voting(settings: &Settings) -> Vec<String> {
+pub(crate) async fn voting(settings: &NodeSettings) -> Vec<String> {
     let own = stored::peek(&settings.data_dir, "")
         .ok()
         .and_then(|(copy, _)| copy)

@@ -7,15 +7,15 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use howdah_core::backoff::Backoff;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::dial;
 use tokio::sync::{mpsc, oneshot};
 
 use super::disk::NodeId;
 use super::messages::{Numbered, Reply, Request};
 use super::transport::{Connection, Credentials, Introduction};
-use crate::backoff::Backoff;
-use crate::mutex::lock;
-use crate::support::dial;
-use crate::types::Moment;
 
 /// The pauses between connection attempts. The longest limits how late a returning peer is noticed.
 const BACKOFF: Backoff = Backoff::millis(50, 800);

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::config::{Secret, secrets};
+use howdah_config::secrets;
+use howdah_core::secret::Secret;
 
 /// Where a private node listens.
 pub(super) const BIND_ADDRESS: &str = "127.0.0.1:0";
@@ -30,7 +31,7 @@ pub(super) fn withdraw(data_dir: &Path) -> io::Result<()> {
 
 /// The address and password of the private node in this directory, if there is one.
 #[must_use]
-pub fn find(data_dir: &Path) -> Option<(String, Secret)> {
+pub(crate) fn find(data_dir: &Path) -> Option<(String, Secret)> {
     let text = fs::read_to_string(file(data_dir)).ok()?;
     let (address, password) = text.split_once(' ')?;
     Some((address.to_owned(), Secret::new(password)))

@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
+use howdah_core::types::Moment;
 use serde::{Deserialize, Serialize};
-
-use crate::types::Moment;
 
 /// How many answered requests are remembered, so that a repeated request is executed only once. A request is repeated if the Raft leader died before
 /// it could answer.
@@ -183,7 +182,7 @@ pub(crate) enum Outcome {
 
 /// One key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct StoredKey {
     pub value: String,
     /// Log index of the last change of value or owner.
     pub revision: u64,
@@ -209,9 +208,9 @@ pub(crate) struct State {
     /// Identity of this cluster of nodes, once formed.
     pub identity: Option<String>,
     /// The records, by full key.
-    pub records: BTreeMap<String, Record>,
+    pub records: BTreeMap<String, StoredKey>,
     answered: VecDeque<(RequestId, Outcome)>,
-    /// See [`crate::member_state::LogHistory::marks`]. A term's blank entry has the value zero. Its first command has the random number of the process
+    /// See [`howdah_core::member_state::LogHistory::marks`]. A term's blank entry has the value zero. Its first command has the random number of the process
     /// that sent it, because two histories can elect the same leader at the same index.
     #[serde(default)]
     pub marks: Vec<(u64, u64)>,
@@ -324,7 +323,7 @@ impl State {
                     record.ttl = ttl;
                     return false;
                 }
-                let record = Record {
+                let record = StoredKey {
                     value,
                     revision: index,
                     renewed: index,

@@ -12,15 +12,15 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use howdah_core::cluster::Initialize;
+use howdah_core::mutex::lock;
+use howdah_core::types::MemberName;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::state::MAX_VALUE_BYTES;
 use super::*;
-use crate::cluster::Initialize;
-use crate::mutex::lock;
-use crate::types::MemberName;
 
 /// The timeout of every wait in these tests. Most take a fraction of it.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -37,12 +37,15 @@ fn identity(name: &str) -> Identity {
 }
 
 async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
-    let deadline = crate::clock::now() + LIMIT;
+    let deadline = howdah_support::clock::now() + LIMIT;
     loop {
         if let Some(value) = attempt().await {
             return value;
         }
-        assert!(crate::clock::now() < deadline, "not in time: {what}");
+        assert!(
+            howdah_support::clock::now() < deadline,
+            "not in time: {what}"
+        );
         tokio::time::sleep(STEP).await;
     }
 }
@@ -92,11 +95,11 @@ impl Nodes {
         nodes
     }
 
-    fn settings(&self, index: usize) -> Settings {
+    fn settings(&self, index: usize) -> NodeSettings {
         let mine = self.addresses[index].clone();
         let cut = Arc::clone(&self.cut);
         let from = mine.clone();
-        Settings {
+        NodeSettings {
             partner_addrs: self.addresses[..self.listed].to_vec(),
             password: self.password.clone(),
             retire_after: Duration::from_secs(1),
@@ -108,7 +111,7 @@ impl Nodes {
                     to.to_owned()
                 }
             })),
-            ..Settings::new("/service/demo", mine, self.disks[index].path().to_owned())
+            ..NodeSettings::new("/service/demo", mine, self.disks[index].path().to_owned())
         }
     }
 
@@ -241,10 +244,10 @@ async fn three_nodes_survive_the_death_of_their_leader() {
     written(&nodes.store(0, "a"), "before").await;
     let dead = nodes.leader().await;
     nodes.down(dead).await;
-    let begun = crate::clock::now();
+    let begun = howdah_support::clock::now();
     let survivor = (dead + 1) % 3;
     written(&nodes.store(survivor, "b"), "after").await;
-    let took = crate::clock::now().since(begun);
+    let took = howdah_support::clock::now().since(begun);
     assert!(took < Duration::from_secs(3), "writes stopped for {took:?}");
     nodes.up(dead).await;
     let back = nodes.store(dead, "c");
@@ -265,10 +268,10 @@ async fn a_leader_whose_process_has_ended_is_replaced_at_once() {
         let survivor = nodes.store((dead + 1) % 3, "b");
         // The write ensures that the survivors have just heard the leader.
         written(&survivor, &format!("before {round}")).await;
-        let begun = crate::clock::now();
+        let begun = howdah_support::clock::now();
         nodes.running[dead] = None;
         written(&survivor, &format!("after {round}")).await;
-        let took = crate::clock::now().since(begun);
+        let took = howdah_support::clock::now().since(begun);
         assert!(took < Duration::from_millis(700), "outage of {took:?}");
         nodes.up(dead).await;
         until("it follows", || async {
@@ -327,7 +330,7 @@ async fn with_mutable_ways() -> (Nodes, Ways) {
     let ways = Arc::new(ways);
     for index in 0..3 {
         let ways = Arc::clone(&ways);
-        let settings = Settings {
+        let settings = NodeSettings {
             min_timeout: Duration::from_millis(400),
             max_timeout: Duration::from_millis(800),
             detour: Some(Arc::new(move |to| ways[&(index, to.to_owned())].0.clone())),
@@ -345,12 +348,12 @@ async fn a_read_does_not_wait_for_a_leader_that_is_none_any_more() {
     let leader = nodes.leader().await;
     let survivor = nodes.store((leader + 1) % 3, "b");
     written(&survivor, "before").await;
-    let begun = crate::clock::now();
+    let begun = howdah_support::clock::now();
     for ((from, _), (_, to, mute)) in ways.iter() {
         mute.store(*from == leader || *to == leader, Ordering::Relaxed);
     }
     assert!(survivor.load(Freshness::Latest).await.is_ok());
-    let took = crate::clock::now().since(begun);
+    let took = howdah_support::clock::now().since(begun);
     assert!(took < Duration::from_millis(1800), "read after {took:?}");
 }
 
@@ -406,10 +409,10 @@ async fn a_minority_neither_writes_nor_reads() {
     let store = nodes.running[survivor].as_ref().unwrap().store(&identity);
     nodes.down((survivor + 1) % 3).await;
     nodes.down((survivor + 2) % 3).await;
-    let begun = crate::clock::now();
+    let begun = howdah_support::clock::now();
     let outcome = put(&store, "lost").await;
     assert!(matches!(outcome, Write::Unknown(_)), "{outcome:?}");
-    assert!(crate::clock::now().since(begun) < Duration::from_secs(3));
+    assert!(howdah_support::clock::now().since(begun) < Duration::from_secs(3));
     assert!(store.load(Freshness::Latest).await.is_err());
     assert!(
         store.load(Freshness::Recent).await.is_err(),
@@ -509,7 +512,7 @@ async fn an_empty_disk_alone_founds_nothing() {
 #[tokio::test]
 async fn a_new_node_joins_a_single_one() {
     let mut nodes = Nodes::prepare(2).await;
-    let alone = Settings {
+    let alone = NodeSettings {
         partner_addrs: Vec::new(),
         ..nodes.settings(0)
     };
@@ -614,14 +617,14 @@ async fn keys_expire_in_time_and_not_early() {
     identity.ttl = Duration::from_secs(1);
     let store = nodes.running[0].as_ref().unwrap().store(&identity);
     let mut changes = store.changes();
-    let sent = crate::clock::now();
+    let sent = howdah_support::clock::now();
     assert!(matches!(store.put_member("{}").await, Write::Done(())));
     until("expiry", || async {
         let cluster = store.load(Freshness::Latest).await.unwrap();
         cluster.members.is_empty().then_some(())
     })
     .await;
-    let lived = crate::clock::now().since(sent);
+    let lived = howdah_support::clock::now().since(sent);
     assert!(lived >= identity.ttl, "gone after {lived:?}");
     assert!(lived < identity.ttl * 2, "gone after {lived:?}");
     assert!(changes.has_changed().unwrap());
@@ -641,21 +644,21 @@ async fn a_change_of_the_raft_leader_in_the_middle_of_a_ttl_does_not_prolong_it(
     };
     // The ttl must count from the renewal, not from the key's creation.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let sent = crate::clock::now();
+    let sent = howdah_support::clock::now();
     assert!(matches!(store.renew(&lease).await, Write::Done(())));
     drop(store);
     // If the next Raft leader restarted the count, the key would last a whole ttl after the kill.
     tokio::time::sleep(Duration::from_millis(800)).await;
     nodes.running[leader] = None;
-    let killed = crate::clock::now();
+    let killed = howdah_support::clock::now();
     let survivor = nodes.store((leader + 1) % 3, "b");
     let gone = until("expiry", || async {
-        let asked = crate::clock::now();
+        let asked = howdah_support::clock::now();
         let cluster = survivor.load(Freshness::Latest).await.ok()?;
         cluster.leader.is_none().then_some(asked)
     })
     .await;
-    let seen = crate::clock::now();
+    let seen = howdah_support::clock::now();
     assert!(seen.since(sent) >= identity.ttl, "gone too early");
     let late = gone.since(killed);
     assert!(late < identity.ttl, "gone {late:?} after the kill");
@@ -670,16 +673,16 @@ async fn a_leader_that_stops_hands_over_without_an_outage() {
     let leaving = nodes.store(leader, "a");
     // A leader grants no vote right after its own election.
     tokio::time::sleep(Duration::from_millis(800)).await;
-    let begun = crate::clock::now();
+    let begun = howdah_support::clock::now();
     leaving.leave().await;
     // An election without the transfer takes at least this long under any load, because the others first wait for the leader.
-    let took = crate::clock::now().since(begun);
+    let took = howdah_support::clock::now().since(begun);
     assert!(took < Duration::from_millis(600), "left after {took:?}");
     assert!(!nodes.running[leader].as_ref().unwrap().0.node.leads());
     drop(leaving);
     nodes.running[leader] = None;
     written(&survivor, "after").await;
-    let took = crate::clock::now().since(begun);
+    let took = howdah_support::clock::now().since(begun);
     assert!(took < Duration::from_millis(900), "outage of {took:?}");
 }
 
@@ -711,7 +714,7 @@ async fn a_large_document_is_refused_and_a_big_one_travels() {
     for index in 0..3 {
         // The three nodes share one thread and the build is not optimised. On a busy machine, copying the big document can block heartbeats for
         // longer than an election timeout. This test is not about elections.
-        let settings = Settings {
+        let settings = NodeSettings {
             min_timeout: Duration::from_secs(20),
             max_timeout: LIMIT,
             connection_timeout: LIMIT,
@@ -741,9 +744,9 @@ async fn a_node_refuses_at_once_what_its_members_would() {
     let stranger = ExternalClient::new(nodes.addresses.clone(), None);
     let large = "x".repeat(MAX_VALUE_BYTES + 1);
     for (key, value) in [("/service/demo/config", large.as_str()), (&large, "x")] {
-        let began = crate::clock::now();
+        let began = howdah_support::clock::now();
         let refusal = stranger.put(key, value).await.unwrap_err();
-        let took = crate::clock::now().since(began);
+        let took = howdah_support::clock::now().since(began);
         assert!(
             refusal.contains("the embedded store accepts up to"),
             "{refusal:.200}"
@@ -829,7 +832,7 @@ async fn a_document_that_travels_for_longer_than_a_heartbeat_arrives() {
     }
     for index in 0..3 {
         let ways = ways.clone();
-        let settings = Settings {
+        let settings = NodeSettings {
             detour: Some(Arc::new(move |to| ways[to].clone())),
             ..nodes.settings(index)
         };
@@ -915,7 +918,7 @@ async fn a_disk_that_fails_for_a_while_is_used_again() {
 #[tokio::test]
 async fn a_witness_votes() {
     let mut nodes = Nodes::prepare(3).await;
-    let settings = Settings {
+    let settings = NodeSettings {
         cluster: String::new(),
         ..nodes.settings(2)
     };

@@ -24,6 +24,8 @@ mod tests;
 
 use std::io;
 
+use howdah_core::member_state::LogHistory;
+use howdah_core::secret::Secret;
 use rand::RngCore as _;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
@@ -32,8 +34,6 @@ use self::frames::{FrameReader, FrameWriter, split};
 use self::noise::KeyAgreement;
 use self::proofs::{ProofInput, hex, unhex};
 use super::disk::NodeId;
-use crate::config::Secret;
-use crate::member_state::LogHistory;
 
 /// The protocol name that opens a connection.
 const PROTOCOL: &str = "howdah-raft/1";
@@ -86,7 +86,7 @@ pub(crate) struct Token(String);
 
 impl Token {
     pub(crate) fn random() -> Token {
-        Token(crate::config::secrets::password())
+        Token(howdah_config::secrets::password())
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use howdah_core::member_state::{StoreCopy, successors};
+use howdah_support::obstacle::retry_while_transient;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::{RaftNode, Settings, partners, stored};
-use crate::member_state::{StoreCopy, successors};
-use crate::support::obstacle::retry_while_transient;
+use super::{NodeSettings, RaftNode, partners, stored};
 
 /// How often a witness without a majority asks the other nodes what they hold.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -19,7 +19,10 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// Fails like [`RaftNode::start`], or if an outdated copy of the store cannot be set aside.
-pub async fn witness(settings: Settings, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+pub async fn witness(
+    settings: NodeSettings,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let address = &settings.self_addr;
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
@@ -42,7 +45,7 @@ pub async fn witness(settings: Settings, shutdown: impl Future<Output = ()>) -> 
 }
 
 /// Looks for a successor first, because this node's vote could give a lost member a majority.
-async fn start(settings: &Settings) -> anyhow::Result<RaftNode> {
+async fn start(settings: &NodeSettings) -> anyhow::Result<RaftNode> {
     let (data_dir, address) = (settings.data_dir.clone(), settings.self_addr.clone());
     // The node itself reports a directory that cannot be read.
     if let Ok(Some(own)) = spawn_blocking(move || stored::inspect(&data_dir, &address)).await?
@@ -53,12 +56,12 @@ async fn start(settings: &Settings) -> anyhow::Result<RaftNode> {
     retry_while_transient(|| RaftNode::start(settings.clone())).await
 }
 
-async fn successor(settings: &Settings, own: &StoreCopy) -> Option<String> {
+async fn successor(settings: &NodeSettings, own: &StoreCopy) -> Option<String> {
     successors::successor_for_witness(own, &partners::copies(settings).await).map(str::to_owned)
 }
 
 /// Resolves to the address of a node whose store has taken the place of this node's.
-async fn left_behind(settings: &Settings, node: &RaftNode) -> String {
+async fn left_behind(settings: &NodeSettings, node: &RaftNode) -> String {
     loop {
         sleep(RECHECK_INTERVAL).await;
         if let Some(own) = node.0.node.copy().filter(|it| !it.is_current)
@@ -69,12 +72,12 @@ async fn left_behind(settings: &Settings, node: &RaftNode) -> String {
     }
 }
 
-async fn give_way(settings: &Settings, successor: &str) -> anyhow::Result<()> {
-    let deadline = crate::clock::now() + RELEASE_TIMEOUT;
+async fn give_way(settings: &NodeSettings, successor: &str) -> anyhow::Result<()> {
+    let deadline = howdah_support::clock::now() + RELEASE_TIMEOUT;
     let place = loop {
         let data_dir = settings.data_dir.clone();
         match spawn_blocking(move || stored::set_aside(&data_dir)).await? {
-            Err(_) if crate::clock::now() < deadline => sleep(RELEASE_POLL_INTERVAL).await,
+            Err(_) if howdah_support::clock::now() < deadline => sleep(RELEASE_POLL_INTERVAL).await,
             place => break place?,
         }
     };

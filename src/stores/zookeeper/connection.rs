@@ -8,18 +8,17 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
+use howdah_core::secret::Secret;
+use howdah_core::types::Moment;
+use howdah_support::{clock, dial};
+use howdah_tls::client::Tls;
 use rand::seq::SliceRandom as _;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 
 use super::proto::{Code, NOTIFICATION_XID, Reply, Request, Session, header};
-use crate::clock;
-use crate::config::Secret;
-use crate::mutex::lock;
-use crate::support::dial;
-use crate::tls::client::Tls;
-use crate::types::Moment;
 
 /// The maximum length of a frame. A longer one cannot come from ZooKeeper, whose own limit is one megabyte.
 const MAX_FRAME_BYTES: usize = 8 << 20;

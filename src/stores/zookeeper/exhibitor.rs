@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_config::{Exhibitor, Zookeeper};
+use howdah_support::clock;
+use howdah_tls::client::Tls;
 use hyper::Method;
 use rand::seq::SliceRandom as _;
 
 use super::Identity;
 use super::connection::Servers;
-use crate::clock;
-use crate::config::{Exhibitor, Zookeeper};
 use crate::http::{Request, Server};
-use crate::tls::client::Tls;
 
 /// How long one Exhibitor may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(3100);

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::config::Secret;
+use howdah_core::secret::Secret;
 
 /// The error codes that this backend distinguishes (`KeeperException.Code`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::cluster::Cluster;
+use howdah_core::types::Moment;
+use howdah_member::dcs::Timings;
+use howdah_member::dcs::keys::{self, MEMBERS};
+use howdah_support::clock;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::connection::{Connection, ConnectionLost, NotConnected, Servers};
 use super::proto::{Code, Reply, Request, Session};
-use crate::Timings;
 use crate::calls::SharedTimings;
-use crate::clock;
-use crate::cluster::Cluster;
 use crate::copy::{self, Contents, KeyCache, Stored, heartbeat};
-use crate::keys::{self, MEMBERS};
-use crate::types::Moment;
 
 /// A read request for the reader: its deadline, and the channel for the result or the error.
 pub(super) type ReadRequest = (Moment, ReplyChannel);

@@ -1,17 +1,16 @@
 //! Single requests, and how the outcome of an unanswered write is found out.
 
+use howdah_core::cluster::Leader;
+use howdah_core::types::{Moment, Revision};
+use howdah_support::clock;
 use tokio::sync::MutexGuard;
 
 use super::super::copy::Stored;
+use super::Zookeeper;
 use super::connection::Response;
 use super::proto::{ANY_VERSION, Code, Request, Stat};
-use crate::calls::{MIN_STEP_TIMEOUT, read_in_time};
-use crate::clock;
-use crate::cluster::Leader;
-use crate::types::{Moment, Revision};
-
-use super::Zookeeper;
 use super::{Failure, Owner, found, index};
+use crate::calls::{MIN_STEP_TIMEOUT, read_in_time};
 
 impl Zookeeper {
     /// Sends requests on the owner's session and returns one answer for each.

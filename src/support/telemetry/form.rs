@@ -15,7 +15,7 @@ const DEFAULT_DATE_FORMAT: &str = "%Y-%m-%d %H:%M:%S,%3f";
 
 /// Everything a line can show.
 #[derive(Debug, Clone)]
-pub(super) struct Record {
+pub(super) struct LogEvent {
     pub(super) at: DateTime<Local>,
     /// Milliseconds since the process started.
     pub(super) age_ms: i64,
@@ -91,7 +91,7 @@ impl LineFormat {
     }
 
     /// Renders a record as one line, including its newline.
-    pub(super) fn render(&self, record: &Record) -> String {
+    pub(super) fn render(&self, record: &LogEvent) -> String {
         let mut line = match &self.layout {
             Layout::Plain(pieces) => {
                 let mut line = String::with_capacity(record.message.len() + 48);
@@ -131,7 +131,7 @@ impl LineFormat {
         line
     }
 
-    fn value(&self, record: &Record, field: &str) -> Value {
+    fn value(&self, record: &LogEvent, field: &str) -> Value {
         match field {
             "asctime" => {
                 let mut text = String::new();
@@ -265,8 +265,8 @@ mod tests {
 
     use super::*;
 
-    fn record() -> Record {
-        Record {
+    fn record() -> LogEvent {
+        LogEvent {
             at: Local.timestamp_millis_opt(1_700_000_000_250).unwrap(),
             age_ms: 1234,
             level: LogLevel::Warning,
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn a_message_is_one_line_whatever_others_have_put_into_it() {
         let form = |format| LineFormat::new(&format, Some("%Y"), &Map::new()).0;
-        let record = Record {
+        let record = LogEvent {
             message: "member \"\x1b[2Ja\n2023 ERROR: forged\u{202e}\"\n".to_owned(),
             ..record()
         };

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+
 use super::section::LogLevel;
-use crate::types::Moment;
 
 /// A topic that has not occurred for this long has ended, and counts as new the next time.
 const TOPIC_TTL: Duration = Duration::from_secs(300);

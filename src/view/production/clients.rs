@@ -1,9 +1,9 @@
 //! What stands between clients and the server: the router and the pooler.
 
+use howdah_config::Config;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Config;
-pub use crate::postgres::application::LoginFailure;
+pub use howdah_postgres::upkeep::application::LoginFailure;
 
 /// A member's router and pooler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

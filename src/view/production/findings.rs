@@ -2,17 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use howdah_config::dynamic::{Dynamic, SynchronousMode};
+use howdah_core::cluster::{Cluster, CrossSite};
+use howdah_core::lease::MAX_ROUND_TRIP;
+use howdah_stores::voters::StoreNode;
+use howdah_support::remedies::MD5_PASSWORD;
+
 use super::clients::{
     BLOCKED_CLIENTS, BLOCKED_CLIENTS_REMEDY, FailedLogin, LoginFailure, PoolerState, Ports,
 };
 use super::{Facts, Server};
+use crate::backups::document::{Backups, ForeignWal, Gap};
+use crate::backups::remedies;
+
 pub use super::{Finding, unchecked};
-use crate::backup::document::{Backups, ForeignWal, Gap};
-use crate::backup::remedies;
-use crate::cluster::{Cluster, CrossSite};
-use crate::config::dynamic::{Dynamic, SynchronousMode};
-use crate::stores::voters::StoreNode;
-use crate::support::remedies::MD5_PASSWORD;
 
 const MEGABYTE: u64 = 1 << 20;
 /// The smallest `/dev/shm` that passes. Docker's default is 64 MB, which parallel queries exhaust.
@@ -361,7 +364,7 @@ pub fn of_slots(cluster: &Cluster) -> Vec<Finding> {
     let is_ours = cluster
         .leader_member()
         .is_some_and(|it| it.instance.is_some());
-    let lost = crate::slots::lost::names(&cluster.status.slots).filter(|_| is_ours);
+    let lost = howdah_core::slots::lost::names(&cluster.status.slots).filter(|_| is_ours);
     let of_slot = |name: &String| {
         finding(
             "slot-lost",
@@ -524,7 +527,7 @@ pub fn of_backups(report: Option<&Backups>) -> Vec<Finding> {
 /// The finding about members that are further from this one than is supported.
 #[must_use]
 pub fn of_distance(facts: &Facts) -> Option<Finding> {
-    let limit = crate::lease::MAX_ROUND_TRIP.as_millis();
+    let limit = MAX_ROUND_TRIP.as_millis();
     // The measurement includes the time that the two agents take.
     let is_too_far = |millis: u64| u128::from(millis) > limit + limit / 10;
     let far = facts
@@ -545,10 +548,10 @@ pub fn of_distance(facts: &Facts) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use howdah_postgres::inspection::exposure::Exposure;
     use serde_json::json;
 
     use super::*;
-    use crate::postgres::exposure::Exposure;
 
     fn checks(found: Vec<Finding>) -> String {
         let checks: Vec<&str> = found.iter().map(|it| it.check).collect();
@@ -623,14 +626,14 @@ mod tests {
     #[test]
     fn five_members_are_advised_only_if_their_settings_tolerate_one_loss() {
         let is_advised = |settings: serde_json::Value| {
-            let names =
-                ["a", "b", "c", "d", "e"].map(|it| crate::types::MemberName::new(it).unwrap());
-            let config = crate::cluster::ConfigDocument {
-                revision: crate::types::Revision(1),
+            let names = ["a", "b", "c", "d", "e"]
+                .map(|it| howdah_core::types::MemberName::new(it).unwrap());
+            let config = howdah_core::cluster::ConfigDocument {
+                revision: howdah_core::types::Revision(1),
                 data: settings.as_object().unwrap().clone(),
             };
             let members = names
-                .map(|it| (it.clone(), crate::cluster::Member::unknown(it)))
+                .map(|it| (it.clone(), howdah_core::cluster::Member::unknown(it)))
                 .into();
             tolerance(&Cluster {
                 members,

@@ -1,8 +1,11 @@
 //! What makes a cluster lose rows or queries where a single server would not, and that only the user can mend. `check` and the log report it.
 
 use super::{Facts, Finding, unchecked};
-pub use crate::postgres::hazards::{BrokenDatabase, Hazards, SessionDefault, Subscription};
-pub use crate::postgres::wal::senders::Namesakes;
+
+pub use howdah_postgres::inspection::hazards::{
+    BrokenDatabase, Hazards, SessionDefault, Subscription,
+};
+pub use howdah_postgres::wal::senders::Namesakes;
 
 /// The most unlogged tables that one message names.
 const MAX_NAMES_SHOWN: usize = 50;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 use rustix::process::Signal;
 use testkit::port::free_port;
 

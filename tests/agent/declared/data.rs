@@ -1,6 +1,6 @@
 //! The lists in a cluster whose data has come from a backup or another server.
 
-use howdah::config::cluster_secret::ClusterSecret;
+use howdah_config::cluster_secret::ClusterSecret;
 
 use super::{
     DATABASES, ROLES, admits, assert_has, await_password, checked, login, restart_with, set,

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use howdah::config::{DcsSection, Etcd as Settings, TlsFiles};
-use howdah::stores::etcd3::connect;
-use howdah::stores::{Backend as _, Dcs, Document, Expect, Freshness, Refusal, Store, Write};
+use howdah_config::{DcsSection, Etcd as Settings, TlsFiles};
+use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Refusal, Write};
+use howdah_stores::etcd3::connect;
+use howdah_stores::{Backend as _, Store};
 use tokio::time::Instant;
 
+use super::{BASE, Outcome, RETRY, TTL, identity, open, secured_server, settings};
 use crate::etcd_front::Front;
 use crate::etcd_server::{newer, newest};
 use crate::harness::{
     acquired, document, done, eventually, latest, name, rejects_certificate, reloaded,
 };
 use crate::server::Certificates;
-
-use super::{BASE, Outcome, RETRY, TTL, identity, open, secured_server, settings};
 
 pub(super) async fn token_of_a_restarted_server() -> Outcome {
     let etcd = secured_server(newer().await?).await?;

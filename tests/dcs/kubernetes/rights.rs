@@ -5,17 +5,17 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use howdah::config::FakeEnvironment;
-use howdah::stores::kubernetes::access::Access;
-use howdah::stores::{Document, Expect, Freshness, Refusal, Store, Write};
+use howdah_config::FakeEnvironment;
+use howdah_member::dcs::{Document, Expect, Freshness, Refusal, Write};
+use howdah_stores::Store;
+use howdah_stores::kubernetes::access::Access;
 use serde_json::json;
 
+use super::{InNamespace, Outcome, RETRY, TTL, access, alone, connect, identity, settings};
 use crate::harness::{acquired, document, done, eventually, latest, name, rejects_certificate};
 use crate::kubernetes_front::Front;
 use crate::kubernetes_server::{ACCOUNT, ADMIN, Kind, Kubernetes, STRANGER};
 use crate::server::Certificates;
-
-use super::{InNamespace, Outcome, RETRY, TTL, access, alone, connect, identity, settings};
 
 pub(super) async fn forbidden_write_is_rejected() -> Outcome {
     let here = alone("stranger", Kind::ConfigMaps).await?;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures_util::future::select_ok;
-use howdah::clock;
-use howdah::stores::{Document, Expect, Freshness, Lease, Store, Write};
+use howdah_member::dcs::{Document, Expect, Freshness, Lease, Write};
+use howdah_stores::Store;
+use howdah_support::clock;
 
+use super::{Outcome, watched};
 use crate::harness::{
     Cut, Harness, acquired, document, done, eventually, latest, name, notified, refused, unknown,
 };
-
-use super::{Outcome, watched};
 
 pub(super) async fn unreachable_refused(h: &dyn Harness) -> Outcome {
     unreachable(h, Cut::Refused).await

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::clock;
+use howdah_support::clock;
 
 use super::Trial;
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_members_lease};

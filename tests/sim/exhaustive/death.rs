@@ -1,8 +1,8 @@
 //! An exhaustive search for S1 violations after the leader's container exits in an asynchronous cluster. The container may restart at once. The
 //! search covers every order in which the old leader and its two standbys take the key and start to accept writes.
 
-use howdah::ha::decide;
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::decide;
+use howdah_core::ha::observation::Synchronous;
 
 use super::{ALLOWED, Allowed, Budget, Event, Fate, Found, Model, holds_to, search};
 use crate::death::{disregards_the_refusal, disregards_the_session};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use howdah::cluster::{History, HistoryEntry, Leader, SyncState};
-use howdah::ha::decision::{Job, Step, Why, Write};
-use howdah::ha::observation::{
+use howdah_core::cluster::{History, HistoryEntry, Leader, SyncState};
+use howdah_core::ha::decision::{Job, Step, Why, Write};
+use howdah_core::ha::observation::{
     Divergence, JobEnd, Observation, Outcome, Peer, PeerAnswer, StandbyNames, StoreView, Upstream,
 };
 
@@ -188,7 +188,7 @@ impl Model {
             lsn: position.lsn(),
             timeline: position.timeline(),
             system_id: None,
-            tags: howdah::cluster::Tags::default(),
+            tags: howdah_core::cluster::Tags::default(),
             watchdog_failed: false,
             unreplayed: 0,
             lacking_slots: None,

@@ -1,10 +1,9 @@
 //! An exhaustive search of the take-over from a silent leader, which may be healthy and still running. Its two standbys cut themselves off, take the
 //! leader key and change the synchronous state. Meanwhile the leader commits and changes that state too, and agents restart.
 
-use howdah::ha::Memory;
-use howdah::ha::decide;
-use howdah::ha::decision::Decision;
-use howdah::ha::observation::{Observation, Position};
+use howdah_core::ha::decision::Decision;
+use howdah_core::ha::observation::{Observation, Position};
+use howdah_core::ha::{Memory, decide};
 
 use super::{
     ALLOWED, Allowed, Budget, Event, Fate, Found, Model, QUORUM, assert_unsafe, holds_to, search,

@@ -1,7 +1,7 @@
 //! Runs in which a few kinds of fault come again and again, in bursts. A bug that needs three particular faults within a second is out of reach
 //! if each is drawn from all kinds (Groce et al., "Swarm Testing", 2012).
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use super::{BEGIN, Fault, HEAL, Pick, Plan, mode};
 use crate::rng::Rng;

@@ -2,7 +2,7 @@
 //!
 //! They use a separate random stream, so that they do not change the runs that have none of them.
 
-use howdah::ha::observation::Synchronous;
+use howdah_core::ha::observation::Synchronous;
 
 use super::{BEGIN, Fault, HEAL, Pick, Plan};
 use crate::rng::Rng;

@@ -1,7 +1,7 @@
 //! A member's data is what its position says, and is replaced only if the settings or an operator allow it (S4).
 
-use howdah::ha::decision::{Job, ReplaceReason};
-use howdah::ha::observation::Damage;
+use howdah_core::ha::decision::{Job, ReplaceReason};
+use howdah_core::ha::observation::Damage;
 
 use crate::world::World;
 

@@ -1,7 +1,7 @@
 //! A cluster has one system identifier, and no member accepts writes on data with another one. This rules out upgraded data before the store records
 //! the upgrade, and old data afterwards.
 
-use howdah::cluster::Initialize;
+use howdah_core::cluster::Initialize;
 
 use super::kept;
 use crate::store::system_id;

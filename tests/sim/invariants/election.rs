@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::cluster::FailoverRequest;
+use howdah_core::cluster::FailoverRequest;
 
 use super::{kept, serving};
 use crate::world::{Node, TTL, World};

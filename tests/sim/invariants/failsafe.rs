@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use howdah::types::{MemberName, Moment};
+use howdah_core::types::{MemberName, Moment};
 
 use crate::world::World;
 

@@ -3,7 +3,7 @@
 //! A standby that was never a primary may be pointed at any server, because PostgreSQL rejects WAL that does not continue its history. `progress`
 //! checks that such a standby does not stay stuck.
 
-use howdah::ha::observation::Upstream;
+use howdah_core::ha::observation::Upstream;
 
 use crate::world::World;
 

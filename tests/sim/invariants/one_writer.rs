@@ -1,6 +1,6 @@
 //! S1: two nodes never accept writes at the same time, and no node accepts a write after its lease has ended.
 
-use howdah::ha::Why;
+use howdah_core::ha::Why;
 
 use crate::world::World;
 

@@ -36,7 +36,7 @@ fn exception(world: &World) -> Option<Exception> {
     let sync = &world.store.cluster.sync;
     let has_data =
         |node: &usize| world.nodes[*node].pg.present && world.nodes[*node].pg.damage.is_none();
-    let is_there = |name: &&howdah::types::MemberName| {
+    let is_there = |name: &&howdah_core::types::MemberName| {
         healthy(world)
             .filter(has_data)
             .any(|it| world.nodes[it].name == **name)

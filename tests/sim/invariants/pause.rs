@@ -1,6 +1,6 @@
 //! While the cluster is paused, PostgreSQL is not started, stopped or promoted unless an operator asks for it (spec/ha.md §11).
 
-use howdah::ha::decision::{Job, StopPurpose};
+use howdah_core::ha::decision::{Job, StopPurpose};
 
 use crate::world::World;
 

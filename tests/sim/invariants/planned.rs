@@ -1,8 +1,8 @@
 //! A switchover loses nothing: the new leader has every commit that the old one acknowledged. Unless a candidate is named, the up-to-date member with
 //! the highest priority is chosen.
 
-use howdah::ha::observation::{Observation, PeerAnswer, Synchronous};
-use howdah::types::{Lsn, MemberName};
+use howdah_core::ha::observation::{Observation, PeerAnswer, Synchronous};
+use howdah_core::types::{Lsn, MemberName};
 
 use crate::world::World;
 

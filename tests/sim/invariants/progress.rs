@@ -1,7 +1,7 @@
 //! S6: once the faults are over, the cluster has a leader, every member follows it, and commits are acknowledged.
 
-use howdah::ha::Why;
-use howdah::ha::observation::{Synchronous, Upstream};
+use howdah_core::ha::Why;
+use howdah_core::ha::observation::{Synchronous, Upstream};
 
 use crate::postgres::Server;
 use crate::world::{Node, Stall, World};

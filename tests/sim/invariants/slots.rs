@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use howdah::types::Lsn;
+use howdah_core::types::Lsn;
 
 use crate::world::World;
 

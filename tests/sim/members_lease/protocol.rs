@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, Grant, Leader, Tags, Tenure, WalLink};
-use howdah::ha::decision::Write;
-use howdah::ha::ledger::{Grantor, Holder, Limit};
-use howdah::ha::observation::{Peer, PeerAnswer, Position, Process, StoreView};
-use howdah::ha::{Memory, Observation, Step, decide};
-use howdah::lease::{FREEZE_LEAD, MIN_SILENCE_FAILOVER_TIMEOUT};
-use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
+use howdah_core::cluster::{Cluster, Grant, Leader, Tags, Tenure, WalLink};
+use howdah_core::ha::decision::Write;
+use howdah_core::ha::ledger::{Grantor, Holder, Limit};
+use howdah_core::ha::observation::{Peer, PeerAnswer, Position, Process, StoreView};
+use howdah_core::ha::{Memory, Observation, Step, decide};
+use howdah_core::lease::{FREEZE_LEAD, MIN_SILENCE_FAILOVER_TIMEOUT};
+use howdah_core::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
 
 use crate::observation;
 use crate::rng::Rng;

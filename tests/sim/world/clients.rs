@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use howdah::ha::Observation;
-use howdah::ha::observation::Position;
-use howdah::types::{MemberName, Moment};
-use member::agent::Agent;
-use member::routing::{Availability, ClusterSnapshot, ListedMember, Report, RoutingState, Rules};
+use howdah_core::ha::Observation;
+use howdah_core::ha::observation::Position;
+use howdah_core::types::{MemberName, Moment};
+use howdah_member::agent::Agent;
+use howdah_member::routing::{
+    Availability, ClusterSnapshot, ListedMember, Report, RoutingState, Rules,
+};
 
 use super::peers::node_at;
 use super::production::Port;
@@ -52,7 +54,7 @@ pub(super) fn api_url(node: usize) -> String {
 
 impl Published {
     pub(super) fn of(number: u64, agent: &Agent, obs: &Observation) -> Published {
-        let now = member::clock::now();
+        let now = howdah_support::clock::now();
         let listed = |name: &MemberName, api_url: &str, address| ListedMember {
             name: name.clone(),
             address,

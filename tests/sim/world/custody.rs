@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use howdah::ha::Observation;
-use howdah::types::{Lsn, Segment};
-use howdah::wal::custody::{
+use howdah_core::ha::Observation;
+use howdah_core::types::{Lsn, Segment};
+use howdah_core::wal::custody::{
     Action, Archived, Change, Duty, HistoryFile, Keeper, Outcome, Place, Planner, Question, Report,
     Situation, WalInventory, inherit,
 };
-use howdah::wal::history::Layout;
-use member::agent::Agent;
-use member::clock;
+use howdah_core::wal::history::Layout;
+use howdah_member::agent::Agent;
+use howdah_support::clock;
 use tokio::sync::watch;
 
 use super::process::Host;

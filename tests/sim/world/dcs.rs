@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah::cluster::{Cluster, Leader, Member, wire};
-use howdah::types::{Moment, Revision};
-use member::dcs::{
+use howdah_core::cluster::{Cluster, Leader, Member, wire};
+use howdah_core::types::{Moment, Revision};
+use howdah_member::dcs::{
     Dcs, DcsError, DiskTrouble, Document, Expect, Freshness, Lease, LeaseToken, Refusal, Write,
 };
 use tokio::sync::{oneshot, watch};
@@ -375,7 +375,7 @@ impl World {
             return ttl;
         }
         // Allow as long as Patroni's leader would keep running, plus the time for a stop.
-        ttl.min(super::LOOP_WAIT + RETRY + howdah::lease::stop_margin(ttl))
+        ttl.min(super::LOOP_WAIT + RETRY + howdah_core::lease::stop_margin(ttl))
     }
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use howdah::cluster::{Cluster, FailoverRequest};
-use howdah::ha::decision::{Decision, Job, Step, StopPurpose, Why};
-use howdah::ha::observation::{JobView, Request, StoreView};
-use howdah::ha::{Memory, Observation};
-use howdah::types::{MemberName, Moment};
+use howdah_core::cluster::{Cluster, FailoverRequest};
+use howdah_core::ha::decision::{Decision, Job, Step, StopPurpose, Why};
+use howdah_core::ha::observation::{JobView, Request, StoreView};
+use howdah_core::ha::{Memory, Observation};
+use howdah_core::types::{MemberName, Moment};
 
 use super::World;
 use super::scheduler::{polled, with};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::types::Moment;
+use howdah_core::types::Moment;
 
 use super::World;
 use super::node::Node;

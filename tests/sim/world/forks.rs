@@ -1,7 +1,7 @@
 //! The loss of most hosts, and `continue-alone`. A world has one store with a leader, so a drill on a network of its own is a second world.
 
-use howdah::cluster::Intent;
-use howdah::member_state::StoreCopy;
+use howdah_core::cluster::Intent;
+use howdah_core::member_state::StoreCopy;
 
 use super::World;
 use crate::best_copy::NEVER;

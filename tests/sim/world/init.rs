@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use howdah::init::{Ended, Inherited, Limits, Machine, Signal, Supervisor};
-use howdah::types::Moment;
-use member::init::GuardError;
+use howdah_core::init::{Ended, Inherited, Limits, Machine, Signal, Supervisor};
+use howdah_core::types::Moment;
+use howdah_member::init::GuardError;
 
 use super::node::INIT_WAKES;
 use super::process::Host;
@@ -198,7 +198,7 @@ impl Host {
     }
 }
 
-impl member::init::Init for Host {
+impl howdah_member::init::Init for Host {
     fn is_active(&self) -> bool {
         true
     }

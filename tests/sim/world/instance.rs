@@ -3,20 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, History, Member, Status};
-use howdah::ha::decision::{Data, Job, Why};
-use howdah::ha::observation::{
+use howdah_core::cluster::{Cluster, History, Member, Status};
+use howdah_core::ha::decision::{Data, Job, Why};
+use howdah_core::ha::observation::{
     ControlState, Damage, Directory, JobEnd, Local, Observation, Outcome, Position, PrimaryProbe,
     Process, ReceiveStop, Replication, StandbyNames, Synchronous, Upstream,
 };
-use howdah::slots::Retention;
-use howdah::types::{Lsn, MemberName, Moment, PgVersion, ReplicationState, Revision, Timeline};
-use howdah::wal::replayed::{Overwritten, Replayed};
-use member::agent::instance::Lifecycle;
-use member::agent::job::Assignment;
-use member::agent::{Agent, published_state};
-use member::clock;
-use member::server::{CheckResults, DirectoryProbe, Event, Notice, Readiness, SampleError, Server};
+use howdah_core::slots::Retention;
+use howdah_core::types::{
+    Lsn, MemberName, Moment, PgVersion, ReplicationState, Revision, Timeline,
+};
+use howdah_core::wal::replayed::{Overwritten, Replayed};
+use howdah_member::agent::instance::Lifecycle;
+use howdah_member::agent::job::Assignment;
+use howdah_member::agent::{Agent, published_state};
+use howdah_member::server::{
+    CheckResults, DirectoryProbe, Event, Notice, Readiness, SampleError, Server,
+};
+use howdah_support::clock;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -637,7 +641,7 @@ impl Server for Instance {
         conn_url: &str,
         _: &Observation,
     ) -> PrimaryProbe {
-        let answer = member::peers::Peers::server_answers(&self.host, conn_url);
+        let answer = howdah_member::peers::Peers::server_answers(&self.host, conn_url);
         let is_refused = timeout(agent.budget(Duration::from_secs(1)), answer).await == Ok(false);
         with(|world| {
             let (mine, theirs) = (
@@ -757,7 +761,8 @@ impl Server for Instance {
                 Directory::Present { system_id, .. } => system_id.clone(),
                 Directory::Empty | Directory::Inaccessible(_) => None,
             };
-            view.member_state = howdah::ha::member_state(obs, &agent.memory, &view.member_state);
+            view.member_state =
+                howdah_core::ha::member_state(obs, &agent.memory, &view.member_state);
             view.tags = agent.member_tags();
             if !agent.is_preparing_stop(obs) {
                 view.published = published;

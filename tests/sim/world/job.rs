@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use howdah::ha::Memory;
-use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose};
-use howdah::ha::observation::{ControlState, Damage, Divergence, JobEnd, ShutdownEnd, Upstream};
-use howdah::types::{Lsn, Timeline};
-use howdah::wal::comparison::{Relation, has_what_it_sent};
-use howdah::wal::replayed::Replayed;
-use member::agent::job::{Assignment, Clearance, Ended, Reporter};
+use howdah_core::ha::Memory;
+use howdah_core::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose};
+use howdah_core::ha::observation::{
+    ControlState, Damage, Divergence, JobEnd, ShutdownEnd, Upstream,
+};
+use howdah_core::types::{Lsn, Timeline};
+use howdah_core::wal::comparison::{Relation, has_what_it_sent};
+use howdah_core::wal::replayed::Replayed;
+use howdah_member::agent::job::{Assignment, Clearance, Ended, Reporter};
 use tokio::time::timeout;
 
 use super::World;

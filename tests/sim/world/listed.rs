@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah::member_state::opening::Blocker;
-use howdah::member_state::{Data, Database, MemberState, Notes, StoreCopy, WalEnd};
-use howdah::types::{Lsn, Timeline, WallTime};
-use member::roll_call::{ListedMembers, Roll};
+use howdah_core::member_state::opening::Blocker;
+use howdah_core::member_state::{Data, Database, MemberState, Notes, StoreCopy, WalEnd};
+use howdah_core::types::{Lsn, Timeline, WallTime};
+use howdah_member::roll_call::{ListedMembers, Roll};
 use tokio::time::timeout;
 
 use super::process::Host;

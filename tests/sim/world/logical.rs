@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use howdah::slots::{self, LogicalSlot, PresentSlot};
-use howdah::types::Lsn;
+use howdah_core::slots::{self, LogicalSlot, PresentSlot};
+use howdah_core::types::Lsn;
 
 use super::World;
 use crate::invariants;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use howdah::ha::observation::Malfunction;
-use howdah::types::Lsn;
+use howdah_core::ha::observation::Malfunction;
+use howdah_core::types::Lsn;
 
 use super::World;
 use crate::faults::{Fault, Pick};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::Cluster;
-use howdah::types::Moment;
+use howdah_core::cluster::Cluster;
+use howdah_core::types::Moment;
 
 use super::{Port, World};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 use std::time::Duration;
 
-use howdah::cluster::Tags;
-use howdah::ha::observation::Process;
-use howdah::types::{MemberName, Moment, Revision};
+use howdah_core::cluster::Tags;
+use howdah_core::ha::observation::Process;
+use howdah_core::types::{MemberName, Moment, Revision};
 
 use super::decisions::Knowledge;
 use super::init::Init;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use howdah::ha::observation::FormerStore;
-use howdah::types::MemberName;
-use member::agent::other_store::TAG;
-use member::peers::{ListedMember, Listing};
+use howdah_core::ha::observation::FormerStore;
+use howdah_core::types::MemberName;
+use howdah_member::agent::other_store::TAG;
+use howdah_member::peers::{ListedMember, Listing};
 
 use super::World;
 use crate::store::Store;

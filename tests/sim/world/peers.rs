@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use howdah::cluster::{Grant, Tags, WalLink};
-use howdah::ha::observation::{Outcome, Peer, PeerAnswer, Received};
-use howdah::leader_failure::LeaderFailure;
-use howdah::types::{Lsn, MemberName, PgState, SystemId};
-use member::agent::Responder;
-use member::peers::{
+use howdah_core::cluster::{Grant, Tags, WalLink};
+use howdah_core::ha::observation::{Outcome, Peer, PeerAnswer, Received};
+use howdah_core::leader_failure::LeaderFailure;
+use howdah_core::types::{Lsn, MemberName, PgState, SystemId};
+use howdah_member::agent::Responder;
+use howdah_member::peers::{
     Address, Connection, Duplicate, FailsafeError, FailsafeOutcome, FailsafePing, FailsafeRelease,
     Listing, Peers,
 };
@@ -38,7 +38,7 @@ pub(super) struct View {
     pub(super) wal_link: WalLink,
     pub(super) suspects: Option<MemberName>,
     pub(super) received: Option<Received>,
-    pub(super) member_state: howdah::member_state::MemberState,
+    pub(super) member_state: howdah_core::member_state::MemberState,
     pub(super) published: Option<Published>,
 }
 
@@ -79,9 +79,10 @@ pub(super) async fn serve(
             } => {
                 let ledger =
                     host.process(|it| (instance.parse() == Ok(it.pid)).then(|| it.ledger.clone()));
-                let _ = reply.send(
-                    ledger.and_then(|it| it.grantor().answer(generation, member::clock::now())),
-                );
+                let _ = reply.send(ledger.and_then(|it| {
+                    it.grantor()
+                        .answer(generation, howdah_support::clock::now())
+                }));
             }
         }
     }
@@ -336,7 +337,7 @@ impl Peers for Host {
         Box::new(Line {
             from: *self,
             to: node_at(&to.api_url),
-            every: every.unwrap_or(member::clock::BEAT),
+            every: every.unwrap_or(howdah_support::clock::BEAT),
             pid: None,
             failure: None,
         })

@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::ha::observation::Settings;
-use howdah::init::{Ended, Inherited};
-use member::agent::{Addresses, Agent, End, Leftover, Responder, Startup};
-use member::dcs::Store;
-use member::node::MembersLedger;
-use member::server::LeftServer;
-use member::watchdog::Watchdog;
+use howdah_core::ha::observation::HaSettings;
+use howdah_core::init::{Ended, Inherited};
+use howdah_member::agent::{Addresses, Agent, End, Leftover, Responder, Startup};
+use howdah_member::dcs::Store;
+use howdah_member::node::MembersLedger;
+use howdah_member::server::LeftServer;
+use howdah_member::watchdog::Watchdog;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{LocalSet, spawn_local};
 
@@ -32,10 +32,10 @@ impl Host {
         with(|world| work(&mut world.nodes[self.0]))
     }
 
-    pub(super) fn settings(self, dynamic: Dynamic, allowed: Allowed) -> Settings {
+    pub(super) fn settings(self, dynamic: Dynamic, allowed: Allowed) -> HaSettings {
         let others = (0..with(|world| world.nodes.len())).filter(|it| *it != self.0);
         let listed = others.filter(|_| allowed.production);
-        Settings {
+        HaSettings {
             standby_hosts: listed.map(|it| format!("n{it}")).collect(),
             site: self.node(|n| n.site.map(|it| format!("site{it}"))),
             ..observation::settings(dynamic, allowed)
@@ -58,7 +58,7 @@ pub(super) struct Process {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) calls: mpsc::UnboundedSender<Call>,
     pub(super) ledger: MembersLedger,
-    pub(super) failure_report: member::node::OwnFailureReport,
+    pub(super) failure_report: howdah_member::node::OwnFailureReport,
     pub(super) view: View,
     /// The connections that it keeps to other nodes, each with the agent at the other end.
     pub(super) kept: BTreeMap<usize, u64>,
@@ -138,7 +138,7 @@ async fn start(
     inherited: Inherited,
     api: mpsc::UnboundedReceiver<Call>,
 ) -> Result<(Agent, Instance), String> {
-    let began = member::clock::now();
+    let began = howdah_support::clock::now();
     pause(20, 200).await;
     let (me, tags, settings_version) = host.node(|n| {
         (
@@ -186,7 +186,7 @@ async fn start(
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
     (agent.decide, agent.roll) = (decisions::decide, roll);
     agent.former_store = former_store;
-    agent.store_check = member::agent::other_store::StoreCheck::of(
+    agent.store_check = howdah_member::agent::other_store::StoreCheck::of(
         with(|world| world.recorded_peers(host.0)),
         None,
     );

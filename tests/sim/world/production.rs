@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use howdah::ha::observation::Synchronous;
-use howdah::types::Moment;
+use howdah_core::ha::observation::Synchronous;
+use howdah_core::types::Moment;
 
 use super::clients::Client;
 use super::{Allowed, Node, Planted, Watchdog, World};
@@ -67,7 +67,7 @@ pub(crate) const DYNAMIC: Dynamic = Dynamic {
         count: 1,
     },
     failsafe: true,
-    ttl: howdah::lease::DEFAULT_TTL,
+    ttl: howdah_core::lease::DEFAULT_TTL,
     ..Dynamic::PLAIN
 };
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use howdah::ha::observation::{
+use howdah_core::ha::observation::{
     Acknowledged, Connection, Replication, SenderSyncState, Synchronous, Upstream,
 };
-use howdah::types::{Lsn, Moment};
+use howdah_core::types::{Lsn, Moment};
 
 use super::{TICK, World};
 use crate::invariants;

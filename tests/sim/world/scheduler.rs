@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
-use howdah::init::Ended;
-use howdah::types::{Moment, WallTime};
+use howdah_core::init::Ended;
+use howdah_core::types::{Moment, WallTime};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
@@ -69,7 +69,7 @@ struct Process {
     node: usize,
     pid: u64,
     program: Program,
-    clock: Rc<dyn member::clock::Clock>,
+    clock: Rc<dyn howdah_support::clock::Clock>,
     wakeup: Arc<Wakeup>,
 }
 
@@ -91,7 +91,7 @@ struct ProcessClock {
     started: Instant,
 }
 
-impl member::clock::Clock for ProcessClock {
+impl howdah_support::clock::Clock for ProcessClock {
     fn now(&self) -> Moment {
         self.clock.read(NOW.get())
     }
@@ -191,7 +191,7 @@ fn step(processes: &mut Vec<Process>, scheduler: &Waker) -> bool {
             .as_mut()
             .poll(&mut Context::from_waker(&waker))
     };
-    let polled = member::clock::with(&process.clock, polling);
+    let polled = howdah_support::clock::with(&process.clock, polling);
     with(|world| {
         if let Poll::Ready(ended) = polled {
             world.end_agent(process.node, ended);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::ha::observation::{ControlState, Upstream};
+use howdah_core::ha::observation::{ControlState, Upstream};
 
 use super::instance::Configuration;
 use super::{Node, Planted, TICK, World};

@@ -1,9 +1,9 @@
 //! What an agent finds when it examines its own server and disk.
 
 use async_trait::async_trait;
-use howdah::leader_failure::LeaderFailure;
-use member::agent::leadership::stall_monitor::{Finding, Probe};
-use member::dcs::DiskTrouble;
+use howdah_core::leader_failure::LeaderFailure;
+use howdah_member::agent::leadership::stall_monitor::{Finding, Probe};
+use howdah_member::dcs::DiskTrouble;
 
 use super::process::Host;
 use super::scheduler::{pause, with};

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, Member};
-use howdah::ha::Observation;
-use howdah::slots::{
+use howdah_core::cluster::{Cluster, Member};
+use howdah_core::ha::Observation;
+use howdah_core::slots::{
     self, DesiredSlots, PlanInputs, PresentSlot, Retention, SlotAction, SlotInputs, SlotMember,
 };
-use howdah::types::{Lsn, MemberName, PgVersion, Timeline};
-use member::agent::Agent;
+use howdah_core::types::{Lsn, MemberName, PgVersion, Timeline};
+use howdah_member::agent::Agent;
 
 use super::logical::SLOT;
 use super::{Node, Planted, World};
@@ -52,7 +52,7 @@ impl World {
             return Vec::new();
         };
         let is_leader = agent.lead.is_held();
-        let proven = is_leader || howdah::ha::shares_history(obs, &agent.memory, cluster);
+        let proven = is_leader || howdah_core::ha::shares_history(obs, &agent.memory, cluster);
         let mine = proven.then(|| Timeline(n.pg.timeline()));
         let members = members(cluster, mine);
         let leader = cluster.leader.as_ref().map(|leader| &leader.name);
@@ -68,7 +68,7 @@ impl World {
             is_leader,
             leader,
             nofailover: n.tags.never_leads(),
-            may_confirm: howdah::ha::may_confirm_commits(obs)
+            may_confirm: howdah_core::ha::may_confirm_commits(obs)
                 && self.planted != Some(Planted::NoFailoverKeepsNoSlots),
             members: &members,
             use_slots: true,
@@ -168,7 +168,7 @@ pub(super) fn retained(
             &cluster.status.retain_slots,
             &BTreeSet::new(),
             KEPT_FOR,
-            member::clock::now(),
+            howdah_support::clock::now(),
         )
         .0
 }

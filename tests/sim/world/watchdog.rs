@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use howdah::types::Moment;
-use member::watchdog::{self, Driver, Kind, Rules};
+use howdah_core::types::Moment;
+use howdah_member::watchdog::{self, Driver, Kind, Rules};
 
 use super::process::Host;
 use super::scheduler::with;

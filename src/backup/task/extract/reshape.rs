@@ -1,10 +1,9 @@
 //! Changes the scratch server's schema so that its dump can be loaded beside the original.
 
 use anyhow::{Context as _, bail};
-
-use crate::postgres::Settings;
-use crate::postgres::sql::{Session, Target, quote_identifier};
-use howdah_moving::loader::Surrounding;
+use howdah_postgres::Settings;
+use howdah_postgres::loader::Surrounding;
+use howdah_postgres::sql::{Session, Target, quote_identifier};
 
 /// The role that detaches tables from their parents.
 const DETACHER: &str = "howdah_detacher";

@@ -7,25 +7,25 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use howdah_config::Backup;
+use howdah_core::stanza::Token;
+use howdah_core::stanza::branch::OwnWal;
+use howdah_core::types::{Segment, Timeline};
+use howdah_core::wal::custody::Place;
+use howdah_core::wal::history::Layout;
+use howdah_postgres::sql::Target;
+use howdah_postgres::wal::content::LocalWal;
+use howdah_postgres::wal::spool::Spool;
+use howdah_postgres::wal::{archive, archiver, if_present, names};
+use howdah_postgres::{Settings, control, directory};
+use howdah_support::threads::spawn_blocking_with;
 use sha2::{Digest as _, Sha256};
 
-use crate::config::Backup;
 use crate::gate::{self, Action, Directory};
 use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest::selection::LeftOut;
 use crate::pgbackrest::{self, ProgramError};
-use crate::postgres::sql::Target;
-use crate::postgres::wal::content::LocalWal;
-use crate::postgres::wal::spool::Spool;
-use crate::postgres::wal::{archive, archiver, if_present, names};
-use crate::postgres::{Settings, control, directory};
 use crate::repository::unmounted;
-use crate::stanza::Token;
-use crate::stanza::branch::OwnWal;
-use crate::support::threads::spawn_blocking_with;
-use crate::types::{Segment, Timeline};
-use crate::wal::custody::Place;
-use crate::wal::history::Layout;
 
 /// How long the archive may take to supply one segment.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -127,7 +127,7 @@ pub(super) async fn wake(settings: &Settings) -> io::Result<()> {
     Ok(tokio::task::spawn_blocking(move || archiver::wake(&settings)).await?)
 }
 
-/// See [`crate::stanza::Holder::disk`]. A copy of the files has another inode, and a copy of the blocks is another device or on another host.
+/// See [`howdah_core::stanza::Holder::disk`]. A copy of the files has another inode, and a copy of the blocks is another device or on another host.
 pub(super) async fn disk(settings: &Settings) -> io::Result<Token> {
     spawn_blocking_with(&WorkDirectory::of(&settings.data_dir), |work| {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();

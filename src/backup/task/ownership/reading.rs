@@ -3,25 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
+use howdah_core::stanza::StanzaRecord;
+use howdah_core::stanza::branch::{Branch, Foreign, Listing, OwnWal};
+use howdah_core::stanza::ownership::{Contents, Plan, Stanza};
+use howdah_core::types::{Moment, SystemId, Timeline};
+use howdah_postgres::Settings;
+use howdah_postgres::upgrade::marks;
+use howdah_postgres::wal::content::Lineage;
+use howdah_postgres::wal::spool::Spool;
+use howdah_support::clock;
+use howdah_support::threads::spawn_blocking_with;
+use howdah_view::backups::inventory::{Inventory, Repository};
 
 use super::super::archiver_status;
 use super::{LISTING_INTERVAL, local};
-use crate::clock;
-use crate::inventory::{Inventory, Repository};
 use crate::options::Address;
 use crate::pgbackrest::selection::LeftOut;
 use crate::pgbackrest::{self, LeftOutNote, ProgramError};
-use crate::postgres::Settings;
-use crate::postgres::upgrade::marks;
-use crate::postgres::wal::content::Lineage;
-use crate::postgres::wal::spool::Spool;
 use crate::repository::history_cache::Histories;
 use crate::repository::wal_archive::{self, WalArchive};
-use crate::stanza::Record;
-use crate::stanza::branch::{Branch, Foreign, Listing, OwnWal};
-use crate::stanza::ownership::{Contents, Plan, Stanza};
-use crate::support::threads::spawn_blocking_with;
-use crate::types::{Moment, SystemId, Timeline};
 
 /// What a primary has read on its timeline.
 #[derive(Default)]
@@ -87,7 +87,7 @@ impl Repositories {
         }
     }
 
-    pub(super) fn note_written(&mut self, repository: u32, record: &Record) {
+    pub(super) fn note_written(&mut self, repository: u32, record: &StanzaRecord) {
         if let Some(stanza) = self.stanzas.get_mut(&repository) {
             stanza.record = Some(record.clone());
         }

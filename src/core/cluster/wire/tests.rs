@@ -164,7 +164,6 @@ fn the_legacy_position_counts_only_without_status() {
         entry("optime/leader", "99"),
     ]);
     assert_eq!(both.status.optime, Lsn(5));
-    assert_eq!(legacy_optime_text(Lsn(99)), "99");
 }
 
 #[test]
@@ -278,8 +277,7 @@ fn initialize_forms() {
         Initialize::Invalid("abc".to_owned())
     );
     let id = parse_initialize("7301234567890123456");
-    assert!(matches!(id, Initialize::Done(_)));
-    assert_eq!(initialize_text(&id), "7301234567890123456");
+    assert_eq!(id, Initialize::Done("7301234567890123456".parse().unwrap()));
 }
 
 #[test]

@@ -7,13 +7,13 @@ use crate::types::{Moment, Role};
 
 use super::super::decision::Job;
 use super::super::observation::{
-    JobView, LeaseView, Observation, Outcome, Position, Process, Settings, Synchronous,
+    HaSettings, JobView, LeaseView, Observation, Outcome, Position, Process, Synchronous,
 };
 use super::super::turn::Turn;
 
 /// [`term`] under these settings.
 #[must_use]
-pub fn lease_term(settings: &Settings, guarantees_full_ttl: bool) -> Duration {
+pub fn lease_term(settings: &HaSettings, guarantees_full_ttl: bool) -> Duration {
     term(
         settings.ttl,
         settings.loop_wait,
@@ -24,12 +24,12 @@ pub fn lease_term(settings: &Settings, guarantees_full_ttl: bool) -> Duration {
 }
 
 /// Whether the lease is old enough to be renewed in this turn.
-pub(in crate::ha) fn renewal_due(lease: &LeaseView, settings: &Settings, now: Moment) -> bool {
+pub(in crate::ha) fn renewal_due(lease: &LeaseView, settings: &HaSettings, now: Moment) -> bool {
     now.since(lease.sent) >= earliest_renewal(settings.ttl, settings.loop_wait)
 }
 
 /// The regular time of the next renewal.
-pub(in crate::ha) fn next_renewal(lease: &LeaseView, settings: &Settings) -> Moment {
+pub(in crate::ha) fn next_renewal(lease: &LeaseView, settings: &HaSettings) -> Moment {
     lease.sent + renewal_interval(settings.ttl, settings.loop_wait)
 }
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::ha::decision::{Data, Job, Step, StopMode, StopPurpose, Why};
-use crate::ha::observation::Settings;
+use crate::ha::observation::HaSettings;
 use crate::ha::turn::{Choice, PASS, Turn, stop};
 use crate::types::Moment;
 
@@ -51,7 +51,7 @@ enum Limit {
 }
 
 /// The limit of each job.
-fn limit(job: &Job, settings: &Settings) -> Limit {
+fn limit(job: &Job, settings: &HaSettings) -> Limit {
     let start = settings.start_time_limit();
     match job {
         Job::Bootstrap => Limit::BeforeTheCluster,

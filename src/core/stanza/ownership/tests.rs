@@ -48,7 +48,7 @@ fn production() -> (Primary, Repository) {
 }
 
 impl Repository {
-    fn record(&self) -> Option<Record> {
+    fn record(&self) -> Option<StanzaRecord> {
         Some(wire::parse_record(self.record.as_ref()?).unwrap())
     }
 

@@ -1,4 +1,5 @@
 use super::super::history::Lineage;
+use super::keeper::affordable;
 use super::*;
 use crate::types::history::parse_history;
 

@@ -6,12 +6,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use howdah_core::slots::PresentSlot;
+use howdah_postgres::Settings;
+use howdah_postgres::sql::{SqlError, Target};
 use tokio::time::{sleep, timeout};
 
 use super::{Host, STATEMENTS_TIMEOUT};
-use crate::postgres::Settings;
-use crate::postgres::sql::{SqlError, Target};
-use crate::slots::PresentSlot;
 
 /// The pause between looks at a slot whose consumer is being disconnected. It is shorter than a new login.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,9 +1,9 @@
-//! Applies the rules for [logical slots that have lost their position](crate::slots::lost) on the leader, and words them for the log.
+//! Applies the rules for [logical slots that have lost their position](howdah_core::slots::lost) on the leader, and words them for the log.
 
 use std::collections::BTreeMap;
 
-use crate::slots::{LogicalSlot, PresentSlot};
-use crate::types::Lsn;
+use howdah_core::slots::{LogicalSlot, PresentSlot};
+use howdah_core::types::Lsn;
 
 use super::{Agent, Host, Slots};
 

@@ -1,9 +1,10 @@
 //! Holds a standby's slots back at the position that the custody of WAL asks for.
 
-use crate::cluster::Member;
+use howdah_core::cluster::Member;
+use howdah_core::slots::DesiredSlots;
+use howdah_core::types::Lsn;
+
 use crate::host::{Agent, Host};
-use crate::slots::DesiredSlots;
-use crate::types::Lsn;
 
 impl Host {
     /// Makes a standby's slots keep the WAL that the archive lacks. `leaders` is the leader's slot, with its position if that applies here.

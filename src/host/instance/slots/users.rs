@@ -3,15 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use howdah_config::user_slots;
+use howdah_core::cluster::{Cluster, wire};
+use howdah_core::ha::observation::Outcome;
+use howdah_core::slots::users::{self, OwnSlots};
+use howdah_core::slots::{DesiredSlot, IgnoreSlot, LogicalSlot, PresentSlot, SlotAction};
+use howdah_core::types::MemberName;
+use howdah_member::dcs::{Document, Expect};
 use serde_json::Value;
-
-use crate::cluster::{Cluster, wire};
-use crate::config::user_slots;
-use crate::ha::observation::Outcome;
-use crate::slots::users::{self, OwnSlots};
-use crate::slots::{IgnoreSlot, LogicalSlot, PresentSlot, SlotAction};
-use crate::stores::{Document, Expect};
-use crate::types::MemberName;
 
 use super::{Agent, Host};
 
@@ -90,7 +89,7 @@ impl Host {
         agent: &Agent,
         cluster: &Cluster,
         present: Vec<PresentSlot>,
-        members: &BTreeMap<String, crate::slots::DesiredSlot>,
+        members: &BTreeMap<String, DesiredSlot>,
         logical: &mut BTreeMap<String, LogicalSlot>,
         leader: Option<&MemberName>,
     ) -> (Vec<PresentSlot>, Vec<PresentSlot>) {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::leader_failure::LeaderFailure;
+use howdah_core::types::Moment;
+use howdah_postgres::sql::{SqlError, Target};
+use howdah_support::clock;
 use tokio::task::JoinSet;
 
 use super::{Plan, Subject};
-use crate::clock;
-use crate::leader_failure::LeaderFailure;
-use crate::postgres::sql::{SqlError, Target};
-use crate::types::Moment;
 
 /// Each login costs the server a process.
 const INTERVAL: Duration = Duration::from_secs(5);

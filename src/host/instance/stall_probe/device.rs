@@ -6,10 +6,9 @@
 use std::fs;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_support::control_groups;
 use rustix::fs::{Dev, major, minor};
-
-use crate::support::control_groups;
-use crate::types::Moment;
 
 /// Twice the largest request that was seen.
 const LARGE_REQUEST_BYTES: f64 = 32e6;

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use rustix::fs::{Mode, OFlags};
 
-use crate::clock;
 use crate::host::blocking_worker::BlockingWorker;
 use crate::host::instance::disk::write_probe;
-use crate::mutex::lock;
-use crate::types::Moment;
 
 /// The size and the alignment of a direct read.
 const BLOCK_BYTES: usize = 4096;

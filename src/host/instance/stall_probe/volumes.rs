@@ -5,20 +5,20 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use howdah_core::leader_failure::{LeaderFailure, OFFER_TIME};
+use howdah_core::types::Moment;
 use howdah_member::agent::leadership::stall_monitor::Finding;
+use howdah_postgres::directory::{self, temporary};
+use howdah_support::clock;
 use rustix::fs::{Dev, StatVfsMountFlags};
 use rustix::io::Errno;
 
 use super::Subject;
 use super::device::{Device, write_limit};
 use super::trial::Trial;
-use crate::clock;
 use crate::host::blocking_worker::BlockingWorker;
 use crate::host::instance::disk::probe_directory;
 use crate::host::instance::serving_checks::{MIN_FREE_INODES, directories};
-use crate::leader_failure::{LeaderFailure, OFFER_TIME};
-use crate::postgres::directory::{self, temporary};
-use crate::types::Moment;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(600);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_postgres::sql::{Session, SqlError, Target};
+use howdah_support::clock;
 use tokio::task::JoinSet;
 use tokio_postgres::Statement;
 
 use super::{Plan, Subject};
-use crate::clock;
-use crate::postgres::sql::{Session, SqlError, Target};
-use crate::types::Moment;
 
 /// How long one look waits for the answer. The question stays open for the next.
 const PATIENCE: Duration = Duration::from_millis(100);

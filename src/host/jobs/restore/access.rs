@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::config::production::CERTIFICATE_MAP;
-use crate::postgres::files::write::{self, ManagedFiles};
+use howdah_config::production::CERTIFICATE_MAP;
+use howdah_postgres::files::write::{self, ManagedFiles};
 
 use super::JobContext;
 

@@ -5,14 +5,13 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use howdah_config::Config;
+use howdah_config::declared::{Declared, List};
+use howdah_config::secrets::COPY_DIR;
+use howdah_postgres::declared::Memory;
+use howdah_support::durable;
+use howdah_support::threads::spawn_blocking_with;
 use serde::{Deserialize, Serialize};
-
-use crate::config::Config;
-use crate::config::declared::{Declared, List};
-use crate::config::secrets::COPY_DIR;
-use crate::postgres::declared::Memory;
-use crate::support::durable;
-use crate::support::threads::spawn_blocking_with;
 
 /// The other members wait for their turn while this one writes, and its disk may hang.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,9 +1,8 @@
 //! The backup before an upgrade. The one after it follows from the schedule's rules (`backup::planning`).
 
+use howdah_view::backups::report::{BackupRequest, Backups, RequestOutcome};
+use howdah_view::node::{NodeView, ViewReceiver};
 use tokio::sync::oneshot;
-
-use crate::backup::report::{BackupRequest, Backups, RequestOutcome};
-use crate::view::node::{NodeView, ViewReceiver};
 
 /// The backup task, or `None` if the cluster has no repository.
 pub(super) fn task(view: &NodeView) -> Option<Backups> {

@@ -3,25 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::cluster::{Cluster, Member, lag};
+use howdah_core::types::{PgState, PgVersion, ReplicationState};
+use howdah_peers::Members;
+use howdah_postgres::files::params::Parameters;
+use howdah_postgres::server::majors;
+use howdah_postgres::sql::Target;
+use howdah_postgres::upgrade::Preparation;
+use howdah_postgres::upkeep::collations::{self, StaleObjects};
+use howdah_postgres::upkeep::subscriptions;
+use howdah_postgres::wal::spool::Spool;
+use howdah_postgres::{Settings, directory};
+use howdah_support::threads::spawn_blocking_with;
+use howdah_support::{causes, clock};
+use howdah_view::node::NodeView;
+use howdah_view::upgrade::Finding;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::clock;
-use crate::cluster::{Cluster, Member, lag};
-use crate::peers::Members;
-use crate::postgres::collations::{self, StaleObjects};
-use crate::postgres::majors;
-use crate::postgres::sql::Target;
-use crate::postgres::upgrade::Preparation;
-use crate::postgres::wal::spool::Spool;
-use crate::postgres::{Settings, directory, subscriptions};
-use crate::support::causes;
-use crate::types::{PgState, PgVersion, ReplicationState};
-use crate::view::node::NodeView;
-use crate::view::upgrade::Finding;
-
 use super::{UpgradeWorker, block_on_thread};
-use crate::support::threads::spawn_blocking_with;
 
 /// How long to wait for members that have just been started to run and catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -181,7 +181,7 @@ fn check_backups(view: &NodeView, wanted: bool) -> Option<Finding> {
 /// Runs the checks on the local server, and those of `pg_upgrade`. With `only_ask`, nothing is prepared, because the upgrade is already blocked.
 async fn check_server(
     settings: &Settings,
-    configured: crate::postgres::files::params::Parameters,
+    configured: Parameters,
     to: PgVersion,
     only_ask: bool,
 ) -> anyhow::Result<Vec<Finding>> {
@@ -217,7 +217,7 @@ async fn check_server(
             needed >> 20
         )));
     }
-    let slots = crate::postgres::upgrade::slots::abandoned(settings, &session).await?;
+    let slots = howdah_postgres::upgrade::slots::abandoned(settings, &session).await?;
     if !slots.is_empty() {
         findings.push(blocks(format!(
             "these logical replication slots are inactive, and their consumers would miss changes: {}. Start the consumers, or drop the slots and remove them from the configuration",

@@ -4,18 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::timestamps::PgTimestamp;
+use howdah_core::types::PgState;
+use howdah_postgres::Settings;
+use howdah_postgres::upkeep::collations::{self, StaleObjects};
+use howdah_view::documents::Explain;
+use howdah_view::node::NodeView;
+use howdah_view::upgrade::{Report, UpgradeRequest};
 use hyper::Method;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
 use crate::host::tasks::Context;
-use crate::postgres::Settings;
-use crate::postgres::collations::{self, StaleObjects};
-use crate::timestamps::PgTimestamp;
-use crate::types::PgState;
-use crate::view::documents::Explain;
-use crate::view::node::NodeView;
-use crate::view::upgrade::{Report, UpgradeRequest};
 
 /// The interval between checks while there are stale collations, or after a check has failed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -120,7 +120,7 @@ async fn suits_every_member(context: &Context, own: &[String]) -> bool {
     let is_moving = view
         .configuration
         .as_ref()
-        .is_some_and(|it| crate::moving::is_closed(it));
+        .is_some_and(|it| howdah_core::moving::is_closed(it));
     if view.settings.pause || is_moving {
         return false;
     }

@@ -4,16 +4,15 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::postgres::Settings;
-use crate::postgres::process::binaries;
-use crate::postgres::sql::{Session, SqlError, Target, quote_identifier};
-use crate::support::causes;
-use crate::types::PgVersion;
+use howdah_core::types::PgVersion;
+use howdah_postgres::Settings;
+use howdah_postgres::process::binaries;
+use howdah_postgres::sql::{Session, SqlError, Target, quote_identifier};
+use howdah_postgres::upgrade::standby;
+use howdah_support::{causes, clock};
+use howdah_view::node::NodeView;
 
-use crate::clock;
 use crate::host::tasks::Context;
-use crate::postgres::upgrade::standby;
-use crate::view::node::NodeView;
 
 const DATABASES_QUERY: &str =
     "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::types::PgState;
+use howdah_postgres::upkeep::collations;
+use howdah_support::clock;
+use howdah_view::upgrade::Report;
 use tokio::sync::watch;
 
-use crate::clock;
 use crate::host::tasks::{Context, update_report};
-use crate::postgres::collations;
-use crate::types::PgState;
-use crate::view::upgrade::Report;
 
 /// The time after which a new database is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

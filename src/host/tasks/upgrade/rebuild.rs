@@ -1,13 +1,12 @@
 //! Rebuilds the indexes that were built with other collation versions than the leader has, while clients are still served.
 
+use howdah_postgres::Settings;
+use howdah_postgres::upkeep::collations::{self, Occasion, RebuildError, StaleObjects};
+use howdah_support::clock;
 use tokio::sync::oneshot;
 
-use crate::clock;
-use crate::host::tasks::update_report;
-use crate::postgres::Settings;
-use crate::postgres::collations::{self, Occasion, RebuildError, StaleObjects};
-
 use super::UpgradeWorker;
+use crate::host::tasks::update_report;
 
 impl UpgradeWorker {
     pub(super) async fn rebuild(&mut self, reply: oneshot::Sender<Result<Vec<String>, String>>) {

@@ -3,18 +3,18 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use howdah_config::Config;
+use howdah_config::changes::Untried;
+use howdah_config::cluster_secret::hexadecimal;
+use howdah_config::secrets::COPY_DIR;
+use howdah_config::superusers::is_password;
+use howdah_core::secret::Secret;
 use postgres_protocol::password::scram_sha_256;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::config::changes::Untried;
-use crate::config::cluster_secret::hexadecimal;
-use crate::config::secrets::COPY_DIR;
-use crate::config::superusers::is_password;
-use crate::config::{Config, Secret};
-
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct VariablesRecord {
     /// A disk may have been copied from another member.
     member: String,
     pub(super) settings: Map<String, Value>,
@@ -47,10 +47,10 @@ fn path(data_dir: &Path) -> PathBuf {
     data_dir.join(COPY_DIR).join("howdah.variables")
 }
 
-impl Record {
-    pub(super) fn of(config: &Config) -> Record {
+impl VariablesRecord {
+    pub(super) fn of(config: &Config) -> VariablesRecord {
         let bootstrap = &config.bootstrap;
-        Record {
+        VariablesRecord {
             member: config.name.to_string(),
             settings: bootstrap.dynamic_without_server_options(),
             untried: Vec::new(),
@@ -64,11 +64,11 @@ impl Record {
     }
 
     /// Blocking.
-    pub(super) fn read(config: &Config) -> Option<Record> {
+    pub(super) fn read(config: &Config) -> Option<VariablesRecord> {
         let bytes = std::fs::read(path(&config.postgresql.data_dir)).ok()?;
         serde_json::from_slice(&bytes)
             .ok()
-            .filter(|it: &Record| it.member == config.name.as_str())
+            .filter(|it: &VariablesRecord| it.member == config.name.as_str())
     }
 
     /// Blocking.
@@ -77,7 +77,7 @@ impl Record {
         if std::fs::read(&path).is_ok_and(|it| it == bytes) {
             return Ok(());
         }
-        crate::support::durable::replace(
+        howdah_support::durable::replace(
             &path,
             &path.with_extension("variables-new"),
             0o600,

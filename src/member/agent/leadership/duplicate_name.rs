@@ -6,16 +6,16 @@
 
 use std::time::Duration;
 
-use crate::agent::server::{LeftServer, Notice, Server};
-use crate::clock;
-use crate::cluster::Member;
-use crate::dcs::Freshness;
-use crate::ha::observation::{Directory, Observation};
-use crate::peers::Address;
-use crate::types::Moment;
+use howdah_core::cluster::Member;
+use howdah_core::ha::observation::{Directory, Observation};
+use howdah_core::types::Moment;
+use howdah_support::clock;
 
 use super::leftover::Leftover;
+use crate::agent::server::{LeftServer, Notice, Server};
 use crate::agent::{Agent, End, Startup};
+use crate::dcs::Freshness;
+use crate::peers::Address;
 
 /// How long a duplicate may take to answer at start-up, when the wait delays nothing else.
 const STARTUP_PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -7,23 +7,24 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::agent::server::{LeftServer, Notice, Server};
-use crate::clock;
-use crate::cluster::Cluster;
-use crate::dcs::{Freshness, Store};
-use crate::ha::decision::PeerTarget;
-use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
-use crate::ha::{
+use howdah_core::cluster::Cluster;
+use howdah_core::ha::decision::PeerTarget;
+use howdah_core::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
+use howdah_core::ha::{
     ATTEMPTS, Eligibility, FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
 };
-use crate::mutex::lock;
-use crate::node::Snapshot;
-use crate::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
-use crate::types::{Lsn, MemberName, Moment, Role};
+use howdah_core::lease::DEFAULT_TTL;
+use howdah_core::mutex::lock;
+use howdah_core::types::{Lsn, MemberName, Moment, Role};
+use howdah_support::clock;
 
 use super::leftover::Leftover;
 use crate::agent::Agent;
 use crate::agent::distance::RoundTrips;
+use crate::agent::server::{LeftServer, Notice, Server};
+use crate::dcs::{Freshness, Store};
+use crate::node::Snapshot;
+use crate::peers::{FailsafeOutcome, FailsafePing, FailsafeRelease};
 
 /// How long a member waits for its own store request before it answers a leader to which it may object. A store grants or denies access within
 /// milliseconds, and one that hangs gives no reason to object to the leader.
@@ -150,7 +151,7 @@ impl Standing {
             role: Role::Uninitialized,
             failsafe_mode: false,
             is_quorum_mode: false,
-            ttl: crate::lease::DEFAULT_TTL,
+            ttl: DEFAULT_TTL,
             snapshot: None,
             position: None,
         }
@@ -522,7 +523,7 @@ impl Agent {
 }
 
 /// Resolves with a snapshot when the store answers again.
-async fn await_store(store: &Store) -> crate::cluster::Cluster {
+async fn await_store(store: &Store) -> Cluster {
     loop {
         if let Ok(cluster) = store.load(Freshness::Latest).await {
             return cluster;
@@ -703,13 +704,13 @@ mod tests {
             );
         }
         let led_by = |who: &str| crate::node::Snapshot {
-            cluster: Arc::new(crate::cluster::Cluster {
-                leader: Some(crate::cluster::Leader {
+            cluster: Arc::new(howdah_core::cluster::Cluster {
+                leader: Some(howdah_core::cluster::Leader {
                     name: MemberName::new(who).unwrap(),
-                    revision: crate::types::Revision(1),
+                    revision: howdah_core::types::Revision(1),
                     session: None,
                 }),
-                ..crate::cluster::Cluster::default()
+                ..howdah_core::cluster::Cluster::default()
             }),
             read_at: at(95),
         };
@@ -719,9 +720,9 @@ mod tests {
         );
         let of_members = |url: &str| {
             let name = MemberName::new("b").unwrap();
-            let cluster = crate::cluster::Cluster {
+            let cluster = howdah_core::cluster::Cluster {
                 failsafe: Some([(name, url.to_owned())].into()),
-                ..crate::cluster::Cluster::default()
+                ..howdah_core::cluster::Cluster::default()
             };
             Some(crate::node::Snapshot {
                 cluster: Arc::new(cluster),

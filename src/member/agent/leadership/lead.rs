@@ -5,16 +5,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::agent::authority::Authority;
-use crate::dcs;
-use crate::ha::Permit;
-use crate::ha::observation::{LeaseView, WatchdogView};
-use crate::init::Init;
-use crate::lease::{Margins, margins};
-use crate::types::Moment;
-use crate::watchdog::{Rules, Watchdog};
+use howdah_core::ha::Permit;
+use howdah_core::ha::observation::{LeaseView, WatchdogView};
+use howdah_core::lease::{Margins, margins};
+use howdah_core::types::Moment;
 
 use super::lease::HeldLease;
+use crate::agent::authority::Authority;
+use crate::dcs;
+use crate::init::Init;
+use crate::watchdog::{Rules, Watchdog};
 
 pub struct Leadership {
     held: Option<HeldLease>,

@@ -9,16 +9,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, LocalBoxFuture, OptionFuture};
+use howdah_core::ha::observation::Silence;
+use howdah_core::leader_failure::{FailureReport, LeaderFailure};
+use howdah_core::types::{MemberName, Moment};
+use howdah_support::clock;
 use tokio::sync::watch;
 
 use super::stall_monitor::Probe;
 use super::update;
 use crate::agent::distance::RoundTrips;
-use crate::clock;
-use crate::ha::observation::Silence;
-use crate::leader_failure::{FailureReport, LeaderFailure};
 use crate::peers::{Address, Connection, Peers};
-use crate::types::{MemberName, Moment};
 
 /// The interval between the leader's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(512);
@@ -108,7 +108,7 @@ impl LeaderMonitor {
         self.silence.borrow().clone()
     }
 
-    /// See [`crate::leader_failure::FailureReports::leader`].
+    /// See [`howdah_core::leader_failure::FailureReports::leader`].
     pub fn failure_report(&self) -> Option<(MemberName, FailureReport)> {
         self.failure_report.borrow().clone()
     }

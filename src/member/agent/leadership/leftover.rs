@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
+use howdah_core::types::Moment;
+use howdah_support::clock;
+
 use crate::agent::server::LeftServer;
-use crate::clock;
-use crate::types::Moment;
 
 /// The server that an earlier agent may have left running.
 pub struct Leftover<S> {
@@ -27,7 +28,7 @@ impl<S: LeftServer> Leftover<S> {
     pub fn of(server: S, ttl: Duration, pause: bool, guarded: bool) -> Option<Self> {
         (server.was_in_a_cluster() && !pause).then(|| Leftover {
             server,
-            limit: crate::lease::stop_margin(ttl) / 2,
+            limit: howdah_core::lease::stop_margin(ttl) / 2,
             guarded,
             over_at: clock::now() + ttl,
             was_primary: false,

@@ -5,13 +5,13 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use howdah_core::backoff::Backoff;
+use howdah_core::cluster::Leader;
+use howdah_core::ha::observation::Death;
+use howdah_support::clock;
 use tokio::sync::watch;
 
 use crate::agent::distance::RoundTrips;
-use crate::backoff::Backoff;
-use crate::clock;
-use crate::cluster::Leader;
-use crate::ha::observation::Death;
 use crate::peers::{Address, Peers};
 
 /// The pauses before retries. A leader that has just got its key may not know it yet. A member that offers no lifeline for long may run another
@@ -173,8 +173,9 @@ async fn await_container_exit(
 
 #[cfg(test)]
 mod tests {
+    use howdah_core::types::{MemberName, Revision};
+
     use super::*;
-    use crate::types::{MemberName, Revision};
 
     /// Kubernetes removes a pod that is deleted by force from the list of members while its container still runs.
     #[test]

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use howdah_core::cluster::{Cluster, Member, Tenure, wire};
+use howdah_core::ha::ledger::{Holder, Limit};
+use howdah_core::ha::observation::Outcome;
+use howdah_core::ha::{self, Observation};
+use howdah_core::lease::{members_interval, members_term};
+use howdah_core::types::MemberName;
+use howdah_support::clock;
 use tokio::sync::{Notify, watch};
 
 use crate::agent::Agent;
-use crate::clock;
-use crate::cluster::{Cluster, Member, Tenure, wire};
 use crate::dcs::{Document, Expect};
-use crate::ha::ledger::{Holder, Limit};
-use crate::ha::observation::Outcome;
-use crate::ha::{self, Observation};
 use crate::init::Init;
-use crate::lease::{members_interval, members_term};
 use crate::node::MembersLedger;
 use crate::peers::Peers;
-use crate::types::MemberName;
 
 /// The handle of the task that asks the members. Dropping it ends the task.
 pub struct MembersLease {

@@ -10,13 +10,13 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use tokio::sync::watch;
 
 use super::update;
 use crate::agent::distance::RoundTrips;
-use crate::clock;
 use crate::peers::{Address, Connection, Peers};
-use crate::types::Moment;
 
 /// How long the first member may take to answer before all the others are asked too.
 const FAN_OUT_DELAY: Duration = Duration::from_millis(300);
@@ -219,7 +219,7 @@ mod tests {
             false
         }
 
-        fn failure(&self) -> Option<crate::leader_failure::LeaderFailure> {
+        fn failure(&self) -> Option<howdah_core::leader_failure::LeaderFailure> {
             None
         }
 

@@ -1,4 +1,4 @@
-//! Finds out beside the loop whether this leader serves ([`crate::leader_failure`]). The loop cannot, because it waits for the same disk and server.
+//! Finds out beside the loop whether this leader serves ([`howdah_core::leader_failure`]). The loop cannot, because it waits for the same disk and server.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -6,15 +6,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use howdah_core::leader_failure::{FailureReport, LeaderFailure, OFFER_TIME};
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::update;
-use crate::clock;
 use crate::dcs::{DiskTrouble, Store};
-use crate::leader_failure::{FailureReport, LeaderFailure, OFFER_TIME};
 use crate::node::OwnFailureReport;
-use crate::types::Moment;
 
 const IDLE_INTERVAL: Duration = Duration::from_millis(512);
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);
@@ -93,7 +93,7 @@ impl StallMonitor {
         *self.failure_report.borrow()
     }
 
-    /// See [`crate::leader_failure::FailureReports::trial_until`].
+    /// See [`howdah_core::leader_failure::FailureReports::trial_until`].
     pub(crate) fn trial_until(&self) -> Option<Moment> {
         self.trial_until.get()
     }

@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
-use crate::clock;
-use crate::ha::observation::{Observation, Settings};
-use crate::watchdog::Rules;
+use howdah_core::ha::observation::{HaSettings, Observation};
+use howdah_support::clock;
 
 use crate::agent::Agent;
+use crate::watchdog::Rules;
 
 /// How long to wait for a reader when a pipe stands in for the device.
 const PIPE_READER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Agent {
     /// Puts new settings in force for the core, the device and the store.
-    pub fn configure(&mut self, settings: Settings, rules: Option<Rules>) {
+    pub fn configure(&mut self, settings: HaSettings, rules: Option<Rules>) {
         self.settings = settings;
         self.lead.configure_watchdog(rules);
         self.update_margins();

@@ -42,7 +42,7 @@ pub fn is_pending(data_dir: &Path) -> bool {
 
 /// Completes an exchange that has begun, and lets no other begin while the guard lives.
 pub(super) fn settle(data_dir: &Path) -> Result<MutexGuard<'static, ()>, FileError> {
-    let alone = crate::mutex::lock(&EXCHANGING);
+    let alone = howdah_core::mutex::lock(&EXCHANGING);
     complete(data_dir).map(|()| alone)
 }
 

@@ -4,19 +4,20 @@ use std::future::ready;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use howdah_core::types::{PgVersion, SystemId};
 use serde_json::{Value, json};
 
 use super::faults::{self, Fault};
 use super::layouts::{Data, KEY, Layout, MEMBERSHIP, Machine, OUTSIDE_TABLE, SEGMENT, TABLESPACE};
 use super::{power, programs};
-use crate::clone::{self, CloneRequest, CustomMethod, Method, Progress, Source};
+use crate::creation::bootstrap;
+use crate::creation::clone::{self, CloneRequest, CustomMethod, Method, Progress, Source};
 use crate::directory::exchange::{Replacement, contents};
 use crate::directory::{self, Contents, Removal, unusable};
 use crate::files::conninfo::Conninfo;
 use crate::rewind::RewindRequest;
-use crate::types::{PgVersion, SystemId};
 use crate::upgrade::{self, marks};
-use crate::{Settings, bootstrap, operations};
+use crate::{Settings, operations};
 
 const VERSION: PgVersion = PgVersion(150_000);
 

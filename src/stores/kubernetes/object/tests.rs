@@ -1,7 +1,8 @@
 //! Tests the conversion of objects in the form that API servers write them.
 
+use howdah_core::types::MemberName;
+
 use super::*;
-use crate::types::MemberName;
 
 fn object(name: &str, version: u64, annotations: Value) -> Object {
     Object::parse(&json!({
@@ -116,7 +117,7 @@ fn a_site_is_an_annotation_only_while_it_is_set() {
 
 #[test]
 fn transitions_count_the_changes_of_the_leader() {
-    let first = Record::default().held_by("a", 30, WallTime(0));
+    let first = LeaderAnnotations::default().held_by("a", 30, WallTime(0));
     assert_eq!(first.transitions.as_deref(), Some("0"));
     assert_eq!(
         first.acquired.as_deref(),
@@ -134,7 +135,7 @@ fn transitions_count_the_changes_of_the_leader() {
         (&other.transitions, &other.acquired)
     );
     assert_eq!(again.ttl.as_deref(), Some("20"));
-    let most = Record {
+    let most = LeaderAnnotations {
         transitions: Some(u64::MAX.to_string()),
         ..again
     };
@@ -146,11 +147,11 @@ fn transitions_count_the_changes_of_the_leader() {
 
 #[test]
 fn a_renewal_goes_on_with_a_tenure_and_another_leader_does_not() {
-    let first = Record::default().held_by("a", 30, WallTime(0));
+    let first = LeaderAnnotations::default().held_by("a", 30, WallTime(0));
     let renewed = first.renewed(20, WallTime(9000));
     assert!(renewed != first && renewed.is_same_tenure(&first));
     assert!(!first.held_by("b", 30, WallTime(0)).is_same_tenure(&first));
-    let released = Record {
+    let released = LeaderAnnotations {
         leader: None,
         ..first.clone()
     };
@@ -243,7 +244,9 @@ fn role_labels_by_situation() {
 
 #[test]
 fn a_session_lasts_only_while_the_same_process_renews_the_key() {
-    let first = Record::default().held_by("a", 30, WallTime(0)).signed("p");
+    let first = LeaderAnnotations::default()
+        .held_by("a", 30, WallTime(0))
+        .signed("p");
     let renewed = || first.renewed(30, WallTime(10_000));
     assert!(first.session().is_some());
     assert_eq!(renewed().signed("p").session(), first.session());

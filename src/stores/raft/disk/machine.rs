@@ -5,6 +5,9 @@ use std::io::{self, Cursor};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use howdah_core::member_state::{LogHistory, StoreCopy};
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
 use howdah_member::dcs::DiskTrouble;
 use openraft::storage::RaftStateMachine;
 use openraft::{
@@ -16,10 +19,6 @@ use tokio::sync::watch;
 
 use super::super::election_timeout::FlushLatency;
 use super::super::state::{Applied, Outcome, Renewals, State};
-use crate::member_state::{LogHistory, StoreCopy};
-use crate::mutex::lock;
-use crate::types::Moment;
-
 use super::{
     Directory, Entry, HEADER_BYTES, Membership, NodeId, Result, TypeConfig, blocking, frame,
     io_corrupt, replace, storage_error, unframe,

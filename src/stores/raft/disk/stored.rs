@@ -6,13 +6,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use howdah_core::cluster::Cluster;
+use howdah_core::member_state::StoreCopy;
 use openraft::{BasicNode, LogId, SnapshotMeta, StoredMembership};
 
 use super::machine::{AppliedState, SnapshotFile, read_snapshot};
 use super::{DIRECTORY_NAME, Directory, LogMemory, NodeFile, NodeId, frame, parse_log, replace};
 use crate::AloneRequest;
-use crate::cluster::Cluster;
-use crate::member_state::StoreCopy;
 use crate::notes::NoteFiles;
 
 /// The file with which an operator asks the node to become the store's only voter.
@@ -71,7 +71,7 @@ pub(crate) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let directory = Directory::open(data_dir)?;
     let mut names = (1..u32::MAX).map(|it| data_dir.join(format!("{DIRECTORY_NAME}.old{it}")));
     let name = names.find(|it| !it.exists()).context("no name is free")?;
-    crate::support::durable::rename(&directory.path, &name)
+    howdah_support::durable::rename(&directory.path, &name)
         .with_context(|| format!("cannot rename {}", directory.path.display()))?;
     Ok(name)
 }
@@ -138,9 +138,9 @@ impl Directory {
         };
         let mut bytes = Vec::new();
         frame(&SnapshotFile { meta, state }, &mut bytes)?;
-        let _saving = crate::mutex::lock(&self.saving);
+        let _saving = howdah_core::mutex::lock(&self.saving);
         replace(&self.path, "snapshot", &bytes)?;
-        NoteFiles(self.path.clone()).note_serving(crate::clock::wall())?;
+        NoteFiles(self.path.clone()).note_serving(howdah_support::clock::wall())?;
         fs::remove_file(request)?;
         File::open(&self.path)?.sync_all()?;
         tracing::warn!("raft: this node continues as the only voter of the store, on request");

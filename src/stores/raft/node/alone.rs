@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::super::disk::{Directory, NodeFile, stored};
 use super::{DISK_RETRY_DELAY, Node, shut_down};
-use crate::mutex::lock;
 
 /// How often the node looks for the request. It is a file, because only someone with access to the volume may make it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest,
@@ -10,9 +11,7 @@ use openraft::raft::{
 use tokio::time::timeout;
 
 use super::super::messages::{Reply, Request, Stage, Status};
-use super::super::state::Record;
-use crate::mutex::lock;
-
+use super::super::state::StoredKey;
 use super::Node;
 use super::{Heartbeat, Route, propose, read_index};
 
@@ -184,7 +183,7 @@ impl Node {
     }
 
     /// Returns the records below a prefix from this node's applied state.
-    pub(crate) fn records(&self, prefix: &str) -> Vec<(String, Record)> {
+    pub(crate) fn records(&self, prefix: &str) -> Vec<(String, StoredKey)> {
         self.who.shared.read(|position| {
             position
                 .state

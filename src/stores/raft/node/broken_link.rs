@@ -8,14 +8,14 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::mutex::lock;
+use howdah_support::clock;
 use openraft::Raft;
 use tokio::time::sleep_until;
 
 use super::super::disk::{NodeId, TypeConfig};
 use super::super::messages::{Reply, Request};
 use super::{Node, Route};
-use crate::clock;
-use crate::mutex::lock;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest time between two such changes, because a link may come and go.

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use howdah_core::mutex::lock;
+use howdah_support::dial;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -25,8 +27,6 @@ use super::super::state::Action;
 use super::super::transport::{Arrival, Connection, Introduction, Token, dial_back};
 use super::super::{first_password, fork};
 use super::Node;
-use crate::mutex::lock;
-use crate::support::dial;
 
 const REFUSAL: &str = "without a password, only the store's nodes are admitted: set PATRONI_RAFT_PASSWORD on them and here, or for a new node run `patronictl voters add ADDRESS`";
 /// How many addresses of strangers are kept for `patronictl check`.

@@ -4,13 +4,13 @@ use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
 use super::super::disk::NodeId;
 use super::super::messages::{Reply, Request};
 use super::{Node, RETRY_DELAY, Route};
-use crate::mutex::lock;
 
 /// How long a departing leader waits for each step of the leadership transfer.
 const TRANSFER_STEP_TIMEOUT: Duration = Duration::from_millis(600);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, Raft, ServerState};
 use sha2::{Digest as _, Sha256};
@@ -11,8 +12,6 @@ use tokio::time::{sleep, timeout};
 use super::super::disk::{Directory, NodeFile, NodeId, TypeConfig};
 use super::super::messages::{Reply, Request, Stage};
 use super::{ATTEMPT_TIMEOUT, DISK_RETRY_DELAY, KEEP_ENTRIES, Node, RETRY_DELAY};
-
-use crate::mutex::lock;
 
 /// A voter that sees no leader for this long asks whether it is still a voter.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,6 +12,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use howdah_core::mutex::lock;
 use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
@@ -24,8 +25,6 @@ use super::super::disk::{NodeId, TypeConfig};
 use super::super::messages::{Reply, Request};
 use super::super::peer::CallError;
 use super::{Node, RETRY_DELAY};
-
-use crate::mutex::lock;
 
 /// Makes the outgoing links of Raft.
 pub(super) struct Network(pub(super) Arc<Node>);

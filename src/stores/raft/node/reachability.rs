@@ -8,15 +8,15 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
+use howdah_support::clock;
 use openraft::{Raft, ServerState, Vote};
 use tokio::time::{sleep_until, timeout};
 
 use super::super::disk::{NodeId, TypeConfig};
 use super::super::messages::{Reply, Request, Status};
 use super::Node;
-use crate::clock;
-use crate::mutex::lock;
-use crate::types::Moment;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The others elect a leader within this time. If they have not, the unreachable one is better than none.

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 
+use howdah_core::mutex::lock;
 use openraft::{ChangeMembers, Raft, ServerState};
 use tokio::time::{sleep, timeout};
 
 use super::super::disk::{NodeId, TypeConfig};
 use super::super::state::{Action, Change};
 use super::Node;
-use crate::mutex::lock;
 
 /// The paths of clusters begin with a slash.
 const PREFIX: &str = "removed-voters/";

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use howdah_core::mutex::lock;
+use howdah_support::dial;
 use openraft::BasicNode;
 use openraft::metrics::RaftServerMetrics;
 use tokio::time::timeout;
@@ -14,8 +16,6 @@ use super::super::disk::NodeId;
 use super::super::election_timeout::ElectionTimeout;
 use super::super::transport::Introduction;
 use super::Node;
-use crate::mutex::lock;
-use crate::support::dial;
 
 type Metrics = RaftServerMetrics<NodeId, BasicNode>;
 

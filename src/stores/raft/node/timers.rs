@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use howdah_core::lease::MAX_ROUND_TRIP;
+use howdah_core::mutex::lock;
+use howdah_support::clock;
 use openraft::{Raft, ServerState};
 use tokio::time::{sleep, timeout};
 
 use super::super::disk::TypeConfig;
 use super::super::messages::{Reply, Request};
 use super::Node;
-use crate::clock;
-use crate::mutex::lock;
 
 /// How often a follower uses its connections to the other followers, so that an election need not wait for handshakes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -83,7 +84,7 @@ impl Node {
             let is_leaderless = metrics.borrow().vote == before && !self.hears_leader(raft);
             match canvassed.filter(|_| is_leaderless) {
                 Some(took) => {
-                    round_trip = took.min(crate::lease::MAX_ROUND_TRIP);
+                    round_trip = took.min(MAX_ROUND_TRIP);
                     self.stand(raft).await;
                 }
                 None if is_leaderless => self.set_stranded(true),
@@ -161,9 +162,7 @@ impl Node {
             let (id, answer) = timeout(patience, answers.next()).await.ok()??;
             if let Ok(Ok(Reply::Status(status))) = answer {
                 if status.hears_leader {
-                    patience = super::RETRY_DELAY
-                        + (self.clock)().since(began)
-                        + crate::lease::MAX_ROUND_TRIP;
+                    patience = super::RETRY_DELAY + (self.clock)().since(began) + MAX_ROUND_TRIP;
                 } else {
                     willing.insert(id);
                 }

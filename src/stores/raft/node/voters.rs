@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use howdah_core::mutex::lock;
 use openraft::{BasicNode, ChangeMembers, Raft};
 use tokio::time::timeout;
 
 use super::super::disk::{NodeId, TypeConfig};
 use super::super::messages::{Reply, Request};
 use super::{Node, Route};
-use crate::mutex::lock;
 use crate::voters::{StoreNode, VoterChange};
 
 /// How long a node may take to answer. A listing waits twice, and must end within a client's timeout.

@@ -1,8 +1,9 @@
 //! A node that continues alone, and the nodes that return to it.
 
+use howdah_core::cluster::Intent;
+
 use super::*;
 use crate::AloneRequest;
-use crate::cluster::Intent;
 
 async fn continue_alone(nodes: &Nodes, at: usize, intent: Intent) -> Cluster {
     let (path, store) = (nodes.disks[at].path(), nodes.store(at, "a"));

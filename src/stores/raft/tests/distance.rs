@@ -19,12 +19,12 @@ async fn carry(
     tokio::spawn(async move {
         let mut part = vec![0; 1 << 16];
         while let Ok(size @ 1..) = from.read(&mut part).await {
-            let _ = sender.send((crate::clock::now() + delay, part[..size].to_vec()));
+            let _ = sender.send((howdah_support::clock::now() + delay, part[..size].to_vec()));
         }
     });
     let mut cut_off = partition.subscribe();
     while let Some((due, part)) = parts.recv().await {
-        tokio::time::sleep(crate::clock::now().until(due)).await;
+        tokio::time::sleep(howdah_support::clock::now().until(due)).await;
         let _ = cut_off
             .wait_for(|it| it.is_none_or(|node| !ends.contains(&node)))
             .await;
@@ -68,7 +68,7 @@ async fn apart(round_trip: Duration, partition: &Partition) -> Nodes {
                 }
             });
         }
-        let settings = Settings {
+        let settings = NodeSettings {
             detour: Some(Arc::new(move |to| ways[to].clone())),
             ..nodes.settings(from)
         };
@@ -79,7 +79,7 @@ async fn apart(round_trip: Duration, partition: &Partition) -> Nodes {
 
 #[tokio::test]
 async fn nodes_that_are_300_ms_apart_read_and_write() {
-    let nodes = apart(crate::lease::MAX_ROUND_TRIP, &Partition::new(None)).await;
+    let nodes = apart(howdah_core::lease::MAX_ROUND_TRIP, &Partition::new(None)).await;
     written(&nodes.store(nodes.leader().await, "a"), "formed").await;
     let follower = nodes.store((nodes.leader().await + 1) % 3, "b");
     written(&follower, "far").await;
@@ -88,7 +88,7 @@ async fn nodes_that_are_300_ms_apart_read_and_write() {
 
 #[tokio::test]
 async fn a_write_that_follows_another_takes_one_round_trip() {
-    let round_trip = crate::lease::MAX_ROUND_TRIP;
+    let round_trip = howdah_core::lease::MAX_ROUND_TRIP;
     let nodes = apart(round_trip, &Partition::new(None)).await;
     for index in 0..3 {
         written(&nodes.store(index, "a"), "formed").await;
@@ -98,9 +98,9 @@ async fn a_write_that_follows_another_takes_one_round_trip() {
     // Load can only make a write slower, so the fastest one counts.
     let mut fastest = Duration::MAX;
     for number in 0..5 {
-        let began = crate::clock::now();
+        let began = howdah_support::clock::now();
         written(&leader, &number.to_string()).await;
-        fastest = fastest.min(crate::clock::now().since(began));
+        fastest = fastest.min(howdah_support::clock::now().since(began));
     }
     assert!(fastest < round_trip * 3 / 2, "{fastest:?}");
 }

@@ -40,9 +40,9 @@ fn break_link(ways: &Ways, ends: [usize; 2]) {
 
 /// Writes through this node for longer than a change of leader for a broken link takes.
 async fn goes_on_leading(nodes: &Nodes, leader: usize) {
-    let (own, began) = (nodes.store(leader, "a"), crate::clock::now());
-    let mut beats = crate::clock::beats_every(Duration::from_millis(200));
-    while crate::clock::now().since(began) < Duration::from_secs(10) {
+    let (own, began) = (nodes.store(leader, "a"), howdah_support::clock::now());
+    let mut beats = howdah_support::clock::beats_every(Duration::from_millis(200));
+    while howdah_support::clock::now().since(began) < Duration::from_secs(10) {
         written(&own, "kept").await;
         assert_eq!(nodes.leader().await, leader);
         beats.tick().await;

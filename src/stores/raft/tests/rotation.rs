@@ -28,7 +28,7 @@ async fn the_password_is_rotated_in_three_rounds_of_restarts() {
             nodes.down(index).await;
             // The two that are left may be in different rounds.
             written(&nodes.store((index + 1) % 3, "a"), "during a restart").await;
-            let settings = Settings {
+            let settings = NodeSettings {
                 password: Some(password.into()),
                 other_password: other.map(Into::into),
                 ..nodes.settings(index)

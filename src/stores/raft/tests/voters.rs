@@ -30,7 +30,7 @@ async fn remove(nodes: &Nodes, index: usize) -> Result<(), String> {
 
 /// Starts a node that lists exactly these nodes. Nothing is retired by itself.
 async fn up_with(nodes: &mut Nodes, index: usize, listed: [usize; 3]) {
-    let settings = Settings {
+    let settings = NodeSettings {
         partner_addrs: listed.map(|at| nodes.addresses[at].clone()).to_vec(),
         retire_after: LIMIT * 10,
         ..nodes.settings(index)
@@ -141,7 +141,7 @@ async fn running_nodes_are_removed_down_to_one_and_added_again() {
 async fn five_nodes_shrink_to_the_permanent_ones_while_one_of_those_restarts() {
     let mut nodes = Nodes::prepare(5).await;
     let up = async |nodes: &mut Nodes, index: usize| {
-        let settings = Settings {
+        let settings = NodeSettings {
             permanent_addrs: nodes.addresses[..3].to_vec(),
             ..nodes.settings(index)
         };

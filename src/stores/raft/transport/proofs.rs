@@ -3,11 +3,11 @@
 use std::io;
 
 use hmac::{Hmac, Mac};
+use howdah_core::secret::Secret;
 use sha2::Sha256;
 
 use super::noise::KeyAgreement;
 use super::{SECRET_MISMATCH, invalid, refused};
-use crate::config::Secret;
 
 const CALLEES_PROOF: &str = "callee's proof";
 

@@ -3,12 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+use howdah_core::mutex::lock;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::*;
-
-use crate::mutex::lock;
 
 fn credentials(cluster: &str, secret: Option<&str>) -> Credentials {
     Credentials {

@@ -533,7 +533,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
         me: name(me),
         now: Moment(Duration::from_secs(1000)),
         wall: WallTime(0),
-        settings: Settings {
+        settings: HaSettings {
             tunables: Tunables {
                 maximum_lag_on_failover: 1 << 40,
                 disk_timeout: None,
@@ -543,7 +543,7 @@ pub(super) fn base_observation(me: usize, cluster: Cluster) -> Observation {
                 ..Tunables::default()
             },
             may_rewind: true,
-            ..Settings::default()
+            ..HaSettings::default()
         },
         tags: Tags::default(),
         store: StoreView::Fresh(Arc::new(cluster)),

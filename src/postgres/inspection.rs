@@ -1,0 +1,10 @@
+//! Asks a running server, and changes nothing.
+
+pub mod buffers;
+pub mod exposure;
+pub mod finding;
+pub mod hazards;
+pub mod observe;
+pub mod production;
+pub mod status;
+pub mod usage;

@@ -1,0 +1,10 @@
+//! Changes a running server: its roles, sessions, subscriptions, indexes and statistics.
+
+pub mod application;
+pub mod collations;
+pub mod copies;
+pub mod drain;
+pub mod idle;
+pub mod pooler;
+pub mod statistics;
+pub mod subscriptions;

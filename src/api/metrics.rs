@@ -429,6 +429,7 @@ fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
         "How often in a row a start, clone or rewind has failed.",
         view.last_failure.as_ref().map_or(0, |it| it.count),
     );
+    readings::tasks(page, &view.tasks);
     let left = view
         .leader_until
         .map_or(0.0, |until| now.until(until).as_secs_f64());

@@ -15,13 +15,12 @@ use howdah_core::secret::Secret;
 use howdah_core::types::{MemberName, Revision, WallTime};
 use howdah_member::dcs::{Document, Expect};
 use howdah_view::node::{Command, RestartOutcome, Snapshot, ViewSender};
+use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
-
-use serde_json::Value;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use super::*;
 use fixed_store::{Answers, FixedStore};

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use howdah_core::ha::decision::Data;
 use howdah_core::types::Timeline;
 use howdah_member::node::RestartOutcome;
-use howdah_member::task::ViewReceiver;
+use howdah_member::task::{self, Task, ViewReceiver};
 use howdah_peers::Client;
 use howdah_postgres::Settings;
 use tokio::sync::watch;
@@ -22,6 +22,13 @@ pub struct Context {
 }
 
 impl Context {
+    pub(crate) fn start_worker(&self, task: Task, mut work: impl AsyncFnMut(Context) + 'static) {
+        let context = self.clone();
+        task::start_worker(self.view.clone(), task, async move || {
+            work(context.clone()).await
+        });
+    }
+
     /// The settings in force for reaching the local server.
     pub fn settings(&self) -> Settings {
         self.settings.borrow().clone()

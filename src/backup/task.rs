@@ -35,7 +35,7 @@ use howdah_core::stanza::ownership::Standing;
 use howdah_core::types::WallTime;
 use howdah_member::agent::log_dedup::LogDedup;
 use howdah_member::dcs::Dcs;
-use howdah_member::task::update_report;
+use howdah_member::task::{Task, update_report};
 use howdah_postgres::Settings;
 use howdah_support::{causes, clock};
 use howdah_view::backups::inventory::{BackupInfo, Kind};
@@ -68,32 +68,32 @@ pub fn start(
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
 ) -> Backups {
     let (report, reports) = watch::channel(Arc::default());
-    let watching = storage_check::watch(backup_config.clone(), context.clone(), report.clone());
-    tokio::task::spawn_local(watching);
-    let (keeper, tls_identity) = watch::channel(None);
-    tokio::task::spawn_local(tls_identity::keep(
-        backup_config.clone(),
-        context.view.clone(),
-        keeper,
-    ));
-    let (tasks, replica_requests) = mpsc::channel(4);
+    let (config, doubts) = (backup_config.clone(), report.clone());
+    context.start_worker(Task::BACKUP_DIRECTORY, async move |it| {
+        storage_check::watch(config.clone(), it, doubts.clone()).await
+    });
+    let ((keeper, tls_identity), config) = (watch::channel(None), backup_config.clone());
+    context.start_worker(Task::BACKUP_CERTIFICATE, async move |it| {
+        tls_identity::keep(config.clone(), it.view, keeper.clone()).await
+    });
+    let (tasks, mut replica_requests) = mpsc::channel(4);
     let replica_worker = standby::ReplicaBackupWorker {
         backup_config: backup_config.clone(),
         context: context.clone(),
         tls_identity: tls_identity.clone(),
     };
-    tokio::task::spawn_local(replica_worker.run(replica_requests));
+    context.start_worker(Task::BACKUP_ON_REPLICA, async move |_| {
+        replica_worker.run(&mut replica_requests).await
+    });
     let delegate = Delegate {
         context: context.clone(),
         tls_identity: tls_identity.clone(),
     };
-    let (extractions, requests) = mpsc::channel(4);
-    tokio::task::spawn_local(extract::serve(
-        requests,
-        backup_config.clone(),
-        context.clone(),
-        report.clone(),
-    ));
+    let (extractions, mut requests) = mpsc::channel(4);
+    let (config, progress) = (backup_config.clone(), report.clone());
+    context.start_worker(Task::EXTRACTIONS, async move |it| {
+        extract::serve(&mut requests, config.clone(), it, progress.clone()).await
+    });
     let (takes, requests) = mpsc::channel(4);
     let ownership = ownership::start(
         context.clone(),
@@ -103,12 +103,12 @@ pub fn start(
         requests,
     );
     let (sender, requests) = mpsc::channel(16);
-    let worker = BackupWorker {
+    let mut worker = BackupWorker {
         began: clock::now(),
         store,
         ownership,
         backup_config,
-        context,
+        context: context.clone(),
         delegate,
         report,
         requests,
@@ -125,7 +125,7 @@ pub fn start(
         has_move_files: false,
         last_commits: upkeep::LastCommits::default(),
     };
-    tokio::task::spawn_local(worker.run());
+    context.start_worker(Task::BACKUPS, async move |_| worker.run().await);
     Backups {
         report: reports,
         requests: sender,
@@ -193,8 +193,10 @@ impl TrialResult {
 }
 
 impl BackupWorker {
-    async fn run(mut self) {
-        // Clean up after an agent that was killed during a restore.
+    async fn run(&mut self) {
+        // Clean up after an agent that was killed during a restore, or after a panic.
+        update_report(&self.report, |report| report.running = None);
+        self.no_restore("the task has failed; see the leader's log");
         let settings = self.context.settings();
         in_place::clear(&settings).await;
         before_cutover::clear(&settings);

@@ -2,6 +2,7 @@
 
 pub mod lost;
 mod steps;
+mod trust;
 pub mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +11,7 @@ use crate::cluster::{Member, Waypoint};
 use crate::types::{Lsn, MemberName, PgVersion, Role, Timeline};
 
 pub use steps::{Copies, IgnoreSlot, PlanInputs, PresentSlot, SlotAction, copies, plan};
+pub use trust::{Trusted, trusted};
 
 /// A member, as far as slots are concerned.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -294,7 +296,7 @@ pub fn is_comparable(mine: Option<Timeline>, of: Option<Timeline>) -> bool {
 /// Until a new leader publishes its own, they are its predecessor's, and may lie beyond the fork. The leader's slot among them shows how much of that
 /// WAL it has. Without that slot, only the `waypoint` tells whose they are.
 #[must_use]
-pub fn applicable(
+fn applicable(
     published: &BTreeMap<String, Lsn>,
     waypoint: Option<&Waypoint>,
     mine: Option<Timeline>,

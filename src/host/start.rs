@@ -28,6 +28,7 @@ use howdah_member::agent::{Leftover, Responder, Startup};
 use howdah_member::dcs::Identity;
 use howdah_member::roll_call::Roll;
 use howdah_member::server::LeftServer as _;
+use howdah_member::task::{self, Task, ViewReceiver};
 use howdah_peers::Client;
 use howdah_postgres::directory::exchange::contents;
 use howdah_postgres::directory::lock::DirectoryLock;
@@ -76,8 +77,17 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     howdah_moving::task::prepare(config)?;
     // One listener lasts until the agent exits, so that no signal is lost between two listeners.
     let mut signals = Signals::new().context("listen for signals")?;
-    prepare_ports(config, &guard)?;
+    let certificates = prepare_ports(config, &guard)?;
     let (api, commands) = open_api(config, &mut signals).await?;
+    if let Some((production, generation)) = config.production.clone().zip(certificates) {
+        let renewing =
+            async move || certificates::keep(production.clone(), generation.clone()).await;
+        task::start_worker(
+            ViewReceiver::new(api.view.subscribe()),
+            Task::CERTIFICATE_RENEWAL,
+            renewing,
+        );
+    }
     let lock = take_volume(config, &api, &mut signals).await?;
     howdah_backup::task::follow_archive(config);
     howdah_backup::task::configure(config);
@@ -160,16 +170,20 @@ fn prepare_process(config: &Config, guard: &Guard) {
 }
 
 /// Issues the production mode's certificates, and asks init for the router.
-fn prepare_ports(config: &Config, guard: &Guard) -> anyhow::Result<()> {
-    if let Some(production) = config.production.clone() {
-        let generation = certificates::provide(&production)?;
-        tokio::spawn(certificates::keep(production, generation));
-    }
+fn prepare_ports(
+    config: &Config,
+    guard: &Guard,
+) -> anyhow::Result<Option<certificates::Generation>> {
+    let issued = config
+        .production
+        .as_ref()
+        .map(certificates::provide)
+        .transpose()?;
     // The certificates are among the router's settings. With a move, only the dynamic configuration says whether it may run.
     if !howdah_core::moving::is_closed(&config.bootstrap.dcs) {
         super::settings::want_router(guard, config, &Dynamic::default());
     }
-    Ok(())
+    Ok(issued)
 }
 
 /// The channels to the REST API, which is being served.
@@ -521,6 +535,7 @@ fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Cont
     let mut agent = Agent::new(startup, &predecessor, settings, tags, addresses, watchdog);
     (agent.roll, agent.former_store) = (joined.roll, tasks.former_store);
     agent.store_check = tasks.store_check;
+    let member = ViewReceiver::new(view.subscribe());
     let host = Host {
         systemd: systemd_notifier(),
         loaded,
@@ -542,12 +557,13 @@ fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Cont
         is_stopping: Default::default(),
         host_addresses: instance::host_addresses::HostAddresses::start(view.subscribe()),
         reconnection: instance::reconnect::ReceiverMonitor::new(
+            member.clone(),
             client.clone(),
             agent.monitors.leader.forgotten(),
         ),
         client,
         replication: super::ReplicationTimes::default(),
-        serving: HealthChecker::start(api.address, checks),
+        serving: HealthChecker::start(member, api.address, checks),
         health: super::health::Health::start(joined.probe),
         disk: instance::disk::Disk::default(),
         guard,

@@ -1,6 +1,6 @@
 //! Tasks that run beside the loop for as long as the agent does. The loop does not wait for them, and they never decide who leads.
 //!
-//! The tasks of backups and of moves are in their own crates.
+//! `howdah_member::task` runs them, and has the table of all. The tasks of backups and of moves are in their own crates.
 
 pub(super) mod certificates;
 pub(super) mod citus;
@@ -20,6 +20,8 @@ pub(super) mod replication_role;
 pub(super) mod silent_clients;
 pub(super) mod statistics;
 pub(super) mod subscriptions;
+#[cfg(test)]
+mod tests;
 pub(super) mod upgrade;
 pub(super) mod variables;
 
@@ -27,13 +29,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::join_all;
-use howdah_member::task::update_report;
+use howdah_member::task::{self, Next, Task, update_report};
 use howdah_peers::{Client, Members};
 use howdah_postgres::Settings;
 use howdah_postgres::files::conninfo::Upstream;
 use howdah_postgres::sql::Target;
 use howdah_support::clock;
-use howdah_view::node::{CommandSender, ViewReceiver};
+use howdah_view::node::{CommandSender, NodeView, ViewReceiver};
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -53,6 +55,30 @@ pub(super) struct Context {
 }
 
 impl Context {
+    /// Starts a task that takes `step`s while `condition` gives a value.
+    fn start<K: PartialEq + 'static>(
+        &self,
+        task: Task,
+        condition: impl Fn(&NodeView) -> Option<K> + 'static,
+        mut step: impl AsyncFnMut(&Context) -> anyhow::Result<Next> + 'static,
+    ) {
+        let (view, context) = (self.view.clone(), self.clone());
+        let condition = move || condition(&view.borrow());
+        task::start(self.member(), task, condition, async move || {
+            step(&context).await
+        });
+    }
+
+    /// Starts a task that has a loop of its own.
+    pub(super) fn start_worker(&self, task: Task, mut work: impl AsyncFnMut(&Context) + 'static) {
+        let context = self.clone();
+        task::start_worker(self.member(), task, async move || work(&context).await);
+    }
+
+    fn member(&self) -> task::ViewReceiver {
+        task::ViewReceiver::new(self.view.clone())
+    }
+
     /// The answers of all other members. Returns `None` if one gives none, is listed and absent, or has lately left the store.
     async fn ask_all<T: DeserializeOwned>(
         &self,

@@ -7,6 +7,7 @@
 //! [`Dcs::put_member`], and by every call that returns a new [`Lease`], which must last `ttl` from that call. No background task renews it,
 //! because a hung loop must lose the leader key (spec/dcs.md §4.4).
 
+mod edit;
 pub mod keys;
 pub mod memory;
 pub mod wakeup;
@@ -19,6 +20,8 @@ use async_trait::async_trait;
 use howdah_core::cluster::{Cluster, Leader, Member};
 use howdah_core::types::{MemberName, Revision};
 use tokio::sync::watch;
+
+pub use edit::edit;
 
 /// A request to the store failed. The error says nothing about which member leads.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -1,4 +1,9 @@
-//! What work beside the loop may know about its member. Backups and moves get this, and not the whole view that the API answers from.
+//! Tasks, which run beside the loop for as long as the agent does. `table` says when each may run, and `runner` runs them.
+//!
+//! This file has what they may know about their member. Backups and moves get that, and not the whole view that the API answers from.
+
+mod runner;
+mod table;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +14,9 @@ use howdah_core::types::{MemberName, Moment, SystemId, Timeline};
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tokio::sync::watch::error::RecvError;
+
+pub use runner::{Next, TaskResult, TaskResults, start, start_worker};
+pub use table::Task;
 
 /// A member as of the last turn of its loop.
 pub trait MemberView: Send + Sync {
@@ -43,6 +51,8 @@ pub trait MemberView: Send + Sync {
     fn is_standby_cluster(&self) -> bool;
     fn is_synchronous(&self) -> bool;
     fn loop_wait(&self) -> Duration;
+
+    fn tasks(&self) -> &TaskResults;
 }
 
 /// Follows the views that the loop publishes, as a `watch::Receiver` does.

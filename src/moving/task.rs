@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use howdah_config::Config;
-use howdah_core::cluster::wire;
+use howdah_core::cluster::Cluster;
 use howdah_core::moving::{self, Action, Move, Phase, Route, Step};
 use howdah_core::secret::Secret;
-use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Refusal, Write};
+use howdah_member::dcs::{Dcs, Freshness, edit};
 use howdah_member::move_report::{MoveRequest, Moves, Report};
-use howdah_member::task::{MemberView, update_report};
+use howdah_member::task::{self, MemberView, Task, update_report};
 use howdah_support::{causes, clock};
 use serde_json::{Map, Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -34,8 +34,6 @@ use run::Run;
 
 /// The delay before a retry after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often a write of the record is tried while others change the rest of the configuration.
-const WRITE_ATTEMPTS: u32 = 5;
 
 /// Makes the initial dynamic configuration that of a move, if one is configured. A cluster is thus closed before it has any data.
 pub fn prepare(config: &mut Config) -> anyhow::Result<()> {
@@ -67,7 +65,7 @@ pub fn start(
     pooler_password: watch::Receiver<Option<Secret>>,
 ) -> Moves {
     let report = watch::Sender::new(Arc::default());
-    let (sender, requests) = mpsc::channel(4);
+    let (view, (sender, mut requests)) = (context.view.clone(), mpsc::channel(4));
     let mover = Mover {
         password_file: PasswordFile::absent(&context.settings()),
         context,
@@ -83,12 +81,14 @@ pub fn start(
         mpsc::channel::<oneshot::Sender<bool>>(4),
         mover.source().ok(),
     );
-    tokio::task::spawn_local(async move {
+    task::start_worker(view.clone(), Task::MOVE_SOURCE, async move || {
         while let Some(reply) = asked.recv().await {
             let _gone = reply.send(exits::answers(source.as_ref()).await).is_err();
         }
     });
-    tokio::task::spawn_local(mover.run(requests));
+    task::start_worker(view, Task::MOVE, async move || {
+        mover.run(&mut requests).await
+    });
     Moves {
         probes,
         report,
@@ -116,7 +116,7 @@ fn has_move(view: &dyn MemberView) -> bool {
 }
 
 impl Mover {
-    async fn run(self, mut requests: mpsc::Receiver<MoveRequest>) {
+    async fn run(&self, requests: &mut mpsc::Receiver<MoveRequest>) {
         let mut view = self.context.view.clone();
         let leads = |view: &dyn MemberView| view.is_leader(clock::now());
         loop {
@@ -134,7 +134,7 @@ impl Mover {
             }
             let ends = async { view.wait_for(|it| !leads(it)).await.is_ok() };
             tokio::select! {
-                never = Box::pin(self.lead(&mut requests)) => match never {},
+                never = Box::pin(self.lead(requests)) => match never {},
                 _ = ends => {}
             }
             self.password_file.remove();
@@ -328,40 +328,24 @@ impl Mover {
     /// Replaces the record `before`, or removes it.
     async fn write(&self, before: &Move, after: Option<&Move>) -> anyhow::Result<()> {
         let me = self.context.view.get().name().clone();
-        for _ in 0..WRITE_ATTEMPTS {
-            let cluster = self.store.load(Freshness::Latest).await?;
+        let replacing = async |cluster: &Cluster, data: &mut Map<String, Value>| {
             ensure!(
-                cluster.leader.is_some_and(|it| it.name == me),
+                cluster.is_led_by(&me),
                 "this member is no longer the leader"
             );
-            let config = cluster.config.context("the store has no configuration")?;
-            let mut data: Map<_, _> = config.data;
             ensure!(
-                Move::of(&data).is_some_and(|it| it.serial == before.serial),
+                Move::of(data).is_some_and(|it| it.serial == before.serial),
                 "another leader has gone on with the move"
             );
             match after {
-                Some(record) => record.write(&mut data),
-                None => before.forget(&mut data),
+                Some(record) => record.write(data),
+                None => before.forget(data),
             }
-            let text = wire::config_text(&data);
-            let written = self
-                .store
-                .put(Document::Config, &text, Expect::At(config.revision))
-                .await;
-            self.wake();
-            match written {
-                Write::Done(_) => return Ok(()),
-                Write::Refused(Refusal::Precondition) => {}
-                Write::Refused(Refusal::Rejected(why)) => {
-                    bail!("the store refuses the move's record: {why}")
-                }
-                Write::Unknown(error) => {
-                    bail!("the store did not confirm the move's record: {error}")
-                }
-            }
-        }
-        bail!("the dynamic configuration keeps changing")
+            Ok(())
+        };
+        let written = edit(&*self.store, replacing).await;
+        self.wake();
+        written
     }
 
     fn wake(&self) {

@@ -23,6 +23,7 @@ use howdah_core::types::{
 };
 use howdah_init::Lifelines;
 use howdah_member::move_report::Moves;
+use howdah_member::task::TaskResults;
 use howdah_support::telemetry::Backlog;
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -213,6 +214,8 @@ pub struct NodeView {
     pub job: Option<RunningJob>,
     /// The last readings of volumes, connections and certificates, for `/metrics`.
     pub readings: readings::Cache,
+    /// How the tasks beside the loop have fared.
+    pub tasks: TaskResults,
     pub volumes: crate::space::Volumes,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
@@ -362,6 +365,7 @@ impl NodeView {
             counters: Counters::default(),
             job: None,
             readings: readings::Cache::default(),
+            tasks: TaskResults::default(),
             draining: false,
             spared_ports: None,
             routers: RouterPresence::default(),
@@ -475,6 +479,10 @@ impl howdah_member::task::MemberView for NodeView {
 
     fn loop_wait(&self) -> Duration {
         self.settings.loop_wait
+    }
+
+    fn tasks(&self) -> &TaskResults {
+        &self.tasks
     }
 }
 

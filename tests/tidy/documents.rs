@@ -246,7 +246,7 @@ fn every_metric_is_described() {
     for file in [
         "src/api/metrics.rs",
         "src/api/metrics/readings.rs",
-        "src/router/counters.rs",
+        "src/view/routers/counters.rs",
     ] {
         let source = texts(file).remove(0).1;
         let names: Vec<&str> = (source.split('"'))

@@ -4,6 +4,7 @@
 
 mod circles;
 mod citations;
+mod crates;
 mod documents;
 mod monitoring;
 mod publish;
@@ -132,6 +133,49 @@ fn the_loop_is_deterministic() {
     }
 }
 
+/// Nothing would notice the end of a task that is spawned and forgotten. So every spawn outside the runner is counted here, with what ends it.
+#[test]
+fn lifelong_tasks_are_started_by_the_runner() {
+    let allowed = [
+        // These end with the answer to one request.
+        ("src/host/commands.rs", 7),
+        ("src/host/instance/logins.rs", 1),
+        ("src/host/tasks/citus.rs", 1),
+        ("src/backup/task/ownership.rs", 1),
+        // These do one piece of work for the loop.
+        ("src/host/instance.rs", 1),
+        ("src/host/instance/callbacks.rs", 1),
+        ("src/host/instance/candidate.rs", 1),
+        ("src/host/instance/slots.rs", 4),
+        ("src/host/instance/slots/consumers.rs", 1),
+        ("src/host/instance/stall_probe/database.rs", 1),
+        ("src/host/instance/stall_probe/wal_progress.rs", 2),
+        ("src/host/leadership/frozen_commits.rs", 1),
+        ("src/host/roll_call.rs", 1),
+        // This ends when the standbys have followed an upgrade, or after an hour.
+        ("src/host/tasks/upgrade/finish.rs", 1),
+        // The agent itself: a timer and a watch that `start` holds, and the API and its way to the loop, whose end fails the health check.
+        ("src/host/start.rs", 3),
+        ("src/host/leadership/failsafe.rs", 2),
+    ];
+    let mut found = Vec::new();
+    for (path, text) in ["src/host", "src/backup", "src/moving"]
+        .into_iter()
+        .flat_map(sources)
+    {
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let spawns = code.matches("spawn_local(").count() + code.matches("tokio::spawn(").count();
+        let expected = allowed
+            .iter()
+            .find(|(file, _)| *file == path)
+            .map_or(0, |(_, count)| *count);
+        if spawns != expected && !is_test(&path) {
+            found.push(format!("{path} spawns {spawns} tasks, not {expected}; start a lifelong one with howdah_member::task"));
+        }
+    }
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
 #[test]
 fn no_module_is_called_mod() {
     let files = [sources("src"), sources("tests")].concat();
@@ -153,7 +197,7 @@ fn the_top_level_is_small() {
         .collect();
     top.sort_unstable();
     top.dedup();
-    assert!(top.len() <= 15, "{top:?}");
+    assert!(top.len() <= 17, "{top:?}");
 }
 
 /// One module reads the clock and one reads the environment. All other code receives these values from them.

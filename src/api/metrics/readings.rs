@@ -2,12 +2,13 @@
 
 use std::fmt::{Display, Write as _};
 
+use howdah_member::task::TaskResults;
 use howdah_view::readings::{Readings, Usage, Volume};
 
 use super::{Page, escape};
 
 impl Page {
-    /// A gauge with one sample for each value of `label`. Without samples it is left out.
+    /// A gauge, or a counter if the name says so, with one sample for each value of `label`. Without samples it is left out.
     fn family<'a, V: Display>(
         &mut self,
         name: &str,
@@ -15,15 +16,37 @@ impl Page {
         label: &str,
         samples: impl Iterator<Item = (&'a str, V)>,
     ) {
+        let kind = if name.ends_with("_total") {
+            "counter"
+        } else {
+            "gauge"
+        };
         for (at, (of, value)) in samples.enumerate() {
             // Writing to a String cannot fail.
             if at == 0 {
-                let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} gauge");
+                let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
             }
             let labels = self.labels_and(&format!("{label}=\"{}\"", escape(of)));
             let _ = writeln!(self.text, "{name}{labels} {value}");
         }
     }
+}
+
+pub(super) fn tasks(page: &mut Page, tasks: &TaskResults) {
+    let all = tasks.all();
+    page.family(
+        "howdah_task_failing",
+        "1 if the last step of a background task has failed.",
+        "task",
+        all.iter()
+            .map(|(name, it)| (*name, u8::from(it.failing_since.is_some()))),
+    );
+    page.family(
+        "howdah_task_panics_total",
+        "How often a background task has panicked, and was started again.",
+        "task",
+        all.iter().map(|(name, it)| (*name, it.panics)),
+    );
 }
 
 pub(super) fn add(page: &mut Page, readings: &Readings) {

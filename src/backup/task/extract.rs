@@ -38,12 +38,16 @@ const UNFINISHED: &str = "howdah_unfinished_extraction";
 
 /// Serves one request at a time, until the agent ends.
 pub(super) async fn serve(
-    mut requests: mpsc::Receiver<Request>,
+    requests: &mut mpsc::Receiver<Request>,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
     context: Context,
     report: watch::Sender<Arc<Report>>,
 ) {
-    // Clean up after an agent that was killed during an extraction.
+    // Clean up after an agent that was killed during an extraction, or after a panic.
+    end(
+        &report,
+        Err("the task has failed; see the leader's log".to_owned()),
+    );
     clear(&context.settings()).await;
     while let Some(request) = requests.recv().await {
         let settings = context.settings();

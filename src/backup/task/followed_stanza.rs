@@ -6,6 +6,7 @@ use std::time::Duration;
 use howdah_config::restore::Restore;
 use howdah_core::stanza::branch::Branch;
 use howdah_core::types::{Moment, PgVersion, SystemId, Timeline};
+use howdah_member::task::Task;
 use howdah_support::clock;
 use howdah_view::backups::inventory::Inventory;
 
@@ -39,7 +40,13 @@ struct Source {
 }
 
 /// Keeps the host's [`FollowedStanza`] up to date until the agent ends.
-pub async fn watch(followed: Restore, mut context: Context) {
+pub fn start(followed: Restore, context: Context) {
+    context.start_worker(Task::FOLLOWED_STANZA, async move |it| {
+        watch(&followed, it).await
+    });
+}
+
+async fn watch(followed: &Restore, mut context: Context) {
     let mut source = Source::default();
     while context
         .view
@@ -48,7 +55,7 @@ pub async fn watch(followed: Restore, mut context: Context) {
         .is_ok()
     {
         let (own, known) = (context.view.get(), context.host.followed_stanza());
-        let address = Address::of_source(&followed, &context.settings().data_dir);
+        let address = Address::of_source(followed, &context.settings().data_dir);
         match own.system_id().filter(|_| own.is_standby_cluster()) {
             // PostgreSQL logs each failure to reach the repository.
             Some(ours) => drop(source.read(&address, ours, own.timeline()).await),

@@ -19,7 +19,7 @@ use howdah_core::stanza::{Token, Trust};
 use howdah_core::types::{SystemId, Timeline};
 use howdah_member::agent::log_dedup::LogDedup;
 use howdah_member::dcs::Dcs;
-use howdah_member::task::{MemberView, update_report};
+use howdah_member::task::{MemberView, Task, update_report};
 use howdah_postgres::Settings;
 use howdah_support::{causes, clock};
 use howdah_view::backups::inventory::Inventory;
@@ -67,11 +67,11 @@ pub(super) fn start(
     store: Arc<dyn Dcs>,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
     report: watch::Sender<Arc<Report>>,
-    takes: mpsc::Receiver<oneshot::Sender<RequestOutcome>>,
+    mut takes: mpsc::Receiver<oneshot::Sender<RequestOutcome>>,
 ) -> Ownership {
-    let ((checks, requests), (sender, standing)) = (mpsc::channel(4), watch::channel(None));
-    let task = Task {
-        context,
+    let ((checks, mut requests), (sender, standing)) = (mpsc::channel(4), watch::channel(None));
+    let mut worker = OwnershipWorker {
+        context: context.clone(),
         store,
         backup_config,
         report,
@@ -83,11 +83,13 @@ pub(super) fn start(
         repositories: Repositories::default(),
         logged: LogDedup::default(),
     };
-    tokio::task::spawn_local(task.run(requests, takes));
+    context.start_worker(Task::STANZA_OWNER, async move |_| {
+        worker.run(&mut requests, &mut takes).await
+    });
     Ownership { standing, checks }
 }
 
-struct Task {
+struct OwnershipWorker {
     context: Context,
     store: Arc<dyn Dcs>,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
@@ -129,11 +131,11 @@ impl Duty {
     }
 }
 
-impl Task {
+impl OwnershipWorker {
     async fn run(
-        mut self,
-        mut checks: mpsc::Receiver<(Inventory, oneshot::Sender<()>)>,
-        mut takes: mpsc::Receiver<oneshot::Sender<RequestOutcome>>,
+        &mut self,
+        checks: &mut mpsc::Receiver<(Inventory, oneshot::Sender<()>)>,
+        takes: &mut mpsc::Receiver<oneshot::Sender<RequestOutcome>>,
     ) {
         let (mut check, mut take): (
             Option<(Inventory, oneshot::Sender<()>)>,

@@ -1,10 +1,10 @@
 //! Which member does what for the backups, and when that changes.
 
-use anyhow::{Context as _, bail};
-use howdah_core::cluster::{Primaries, wire};
+use anyhow::ensure;
+use howdah_core::cluster::{Cluster, Primaries};
 use howdah_core::stanza::{Trust, ownership};
 use howdah_core::types::{Moment, PgState, Timeline};
-use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Write};
+use howdah_member::dcs::{Dcs, edit};
 use howdah_member::task::{MemberView, ViewReceiver};
 use howdah_support::clock;
 
@@ -88,31 +88,18 @@ pub(super) async fn responsibility_ended(mut view: ViewReceiver) {
 pub(super) async fn change_primaries(
     context: &Context,
     store: &dyn Dcs,
-    change: impl FnOnce(&mut Primaries) -> anyhow::Result<()>,
+    mut change: impl FnMut(&mut Primaries) -> anyhow::Result<()>,
 ) -> anyhow::Result<Primaries> {
-    let cluster = store
-        .load(Freshness::Latest)
-        .await
-        .context("cannot read the store")?;
-    if cluster
-        .leader
-        .is_none_or(|it| it.name != *context.view.get().name())
-    {
-        bail!("this member is no longer the leader");
-    }
-    let mut primaries = cluster.primaries.clone();
-    change(&mut primaries)?;
-    if primaries != cluster.primaries {
-        let (text, expect) = (
-            wire::primaries_text(&primaries),
-            Expect::unchanged(primaries.revision),
+    let changing = async |cluster: &Cluster, primaries: &mut Primaries| {
+        ensure!(
+            cluster.is_led_by(context.view.get().name()),
+            "this member is no longer the leader"
         );
-        if !matches!(
-            store.put(Document::Primaries, &text, expect).await,
-            Write::Done(_)
-        ) {
-            bail!("the store has not confirmed the leader's write");
-        }
+        change(primaries)?;
+        Ok((primaries.clone(), *primaries != cluster.primaries))
+    };
+    let (primaries, has_changed) = edit(store, changing).await?;
+    if has_changed {
         context.host.wake();
     }
     Ok(primaries)

@@ -56,7 +56,7 @@ enum Refusal {
 
 impl ReplicaBackupWorker {
     /// Serves the requests of leaders, one backup at a time, for as long as the agent runs.
-    pub(super) async fn run(self, mut requests: mpsc::Receiver<Request>) {
+    pub(super) async fn run(&self, requests: &mut mpsc::Receiver<Request>) {
         let mut last: Option<(String, Progress)> = None;
         let mut next = requests.recv().await;
         while let Some((task, reply)) = next.take() {
@@ -69,7 +69,7 @@ impl ReplicaBackupWorker {
             let begins = progress == Progress::Running;
             let _gone = reply.send(progress).is_err();
             if begins {
-                let (progress, other) = self.run_while_answering(&task, &mut requests).await;
+                let (progress, other) = self.run_while_answering(&task, requests).await;
                 last = Some((task.id, progress));
                 next = other;
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use howdah_core::types::{PgState, ReplicationState};
+use howdah_member::task::{self, Task};
 use howdah_peers::address_of;
 use howdah_postgres::files::conninfo::Conninfo;
 use howdah_support::dial::{self, Unresolved};
@@ -38,7 +39,9 @@ impl HostAddresses {
     /// Needs a `LocalSet`.
     pub(in crate::host) fn start(view: ViewReceiver) -> HostAddresses {
         let (found, known) = watch::channel(Found::new());
-        tokio::task::spawn_local(keep_resolving(view, found));
+        let member = task::ViewReceiver::new(view.clone());
+        let resolving = async move || keep_resolving(view.clone(), found.clone()).await;
+        task::start_worker(member, Task::HOST_ADDRESSES, resolving);
         HostAddresses(known)
     }
 

@@ -10,6 +10,7 @@ use howdah_backup::options::is_fetch;
 use howdah_core::ha::observation::Upstream;
 use howdah_core::lease::MAX_ROUND_TRIP;
 use howdah_core::types::MemberName;
+use howdah_member::task::{self, Task, ViewReceiver};
 use howdah_peers::Client;
 use howdah_postgres::Settings;
 use howdah_postgres::files::conninfo;
@@ -88,11 +89,15 @@ pub(in crate::host) struct ReceiverMonitor(watch::Sender<Option<Standby>>);
 impl ReceiverMonitor {
     /// Needs a `LocalSet`.
     pub(in crate::host) fn new(
+        view: ViewReceiver,
         client: Client,
         forgotten: watch::Receiver<Option<SilentConnection>>,
     ) -> Self {
         let (standby, watched) = watch::channel(None);
-        tokio::task::spawn_local(monitor_receiver(watched, client, forgotten));
+        let monitoring = async move || {
+            monitor_receiver(watched.clone(), client.clone(), forgotten.clone()).await
+        };
+        task::start_worker(view, Task::WAL_RECEIVER, monitoring);
         ReceiverMonitor(standby)
     }
 

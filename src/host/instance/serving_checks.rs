@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use howdah_config::dynamic::Dynamic;
 use howdah_core::types::Moment;
+use howdah_member::task::{self, Task, ViewReceiver};
 use howdah_support::clock;
 use rustix::fs::{Access, StatVfsMountFlags};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -66,12 +67,14 @@ pub(in crate::host) struct HealthChecker {
 impl HealthChecker {
     /// Starts the checks. Needs a `LocalSet`. `api` holds the address on which this node's API currently listens.
     pub(in crate::host) fn start(
+        view: ViewReceiver,
         api: watch::Receiver<SocketAddr>,
         checks: CheckSettings,
     ) -> HealthChecker {
         let (checks, wanted) = watch::channel(checks);
         let (found, serving_problem) = watch::channel(None);
-        tokio::task::spawn_local(run_checks(api, wanted, found));
+        let checking = async move || run_checks(api.clone(), wanted.clone(), found.clone()).await;
+        task::start_worker(view, Task::SERVING_CHECKS, checking);
         HealthChecker {
             checks,
             serving_problem,

@@ -287,25 +287,18 @@ impl Host {
         self.slots.on_server(sample.postmaster_start_time);
 
         let is_leader = agent.lead.is_held();
-        // Until the histories are known to agree, this server may be on a different timeline with the same number as the leader's.
-        let proven = is_leader || howdah_core::ha::shares_history(obs, &agent.memory, cluster);
-        let mine = position.timeline().filter(|_| proven);
+        let promised = given.as_ref().map(|it| (&it.promise.leader, &it.slots));
+        let trusted = slots::trusted(
+            (obs, &agent.memory),
+            cluster,
+            is_leader,
+            position.timeline(),
+            promised,
+        );
+        let (leader, mine, published) = (trusted.leader, trusted.timeline, &trusted.published);
         let members = self.slot_members(agent, cluster, mine);
-        let promised = given
-            .as_ref()
-            .filter(|_| stale || cluster.is_unlocked())
-            .filter(|_| !is_leader);
-        let leader = promised
-            .map(|word| &word.promise.leader)
-            .or(cluster.leader.as_ref().map(|leader| &leader.name));
         let leader_member = leader.and_then(|name| cluster.members.get(name));
         let leaders = leader_member.and_then(|leader| leader.timeline);
-        let published = promised.map_or(&cluster.status.slots, |word| &word.slots);
-        let waypoint = cluster.status.waypoint.as_ref();
-        let published = match is_leader {
-            true => published,
-            false => &slots::applicable(published, waypoint, mine, leader_member),
-        };
         let own_slot = self.instance.plan().slot.clone();
         let inputs = SlotInputs {
             me: &agent.me,

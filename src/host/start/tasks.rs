@@ -5,10 +5,10 @@ use std::sync::Arc;
 use howdah_config::Config;
 use howdah_core::ha::observation::FormerStore;
 use howdah_member::agent::other_store::StoreCheck;
+use howdah_member::task::Task;
 use howdah_postgres::upkeep::drain::HeldSorter;
 use howdah_stores::Store;
 use tokio::sync::watch;
-use tokio::task::spawn_local;
 
 use super::{InitialSettings, OpenApi, unless_stopped};
 use crate::host::tasks::{
@@ -34,12 +34,11 @@ pub(super) async fn start(
     }: &InitialSettings,
     api: &OpenApi,
     store: &Store,
-    variables: Variables,
+    mut variables: Variables,
     signals: &mut Signals,
 ) -> anyhow::Result<Started> {
     let view = &api.view;
-    let (live_settings, live_watch) = watch::channel(effective.settings.clone());
-    let live = tasks::live::start(live_watch);
+    let live_settings = watch::Sender::new(effective.settings.clone());
     let (backup, backup_config) = watch::channel(config.backup.clone().map(Arc::new));
     let (pooler, pooler_password) = watch::channel(tasks::pooler::lookup_password(config));
     let context = tasks::Context {
@@ -50,7 +49,7 @@ pub(super) async fn start(
         client: api.client.clone(),
     };
     let (membership, former_store, store_check) =
-        unless_stopped(signals, tasks::membership::start(config, context.clone())).await?;
+        unless_stopped(signals, tasks::membership::start(config, &context)).await?;
     let moves = howdah_moving::task::start(
         context.for_moves(),
         store.clone(),
@@ -58,52 +57,37 @@ pub(super) async fn start(
         dynamic.document.clone(),
         pooler_password.clone(),
     );
-    spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
-    if config.production.is_some() {
-        spawn_local(tasks::replication_role::provide(context.clone()));
-    } else {
-        spawn_local(tasks::name_at_source::keep_distinct(
-            config.clone(),
-            context.clone(),
-            store.clone(),
-        ));
+    let live = tasks::live::start(&context);
+    tasks::pooler::start(&context, pooler_password);
+    match config.production {
+        Some(_) => tasks::replication_role::start(&context),
+        None => tasks::name_at_source::start(&context, store.clone()),
     }
-    spawn_local(tasks::subscriptions::keep_synchronous(context.clone()));
-    spawn_local(tasks::defaults::keep_written(
-        config.clone(),
-        context.clone(),
-        store.clone(),
-    ));
-    spawn_local(tasks::copy::switch_effects(context.clone(), store.clone()));
-    spawn_local(tasks::presumed_copy::limit_wal(
-        context.clone(),
-        store.clone(),
-    ));
-    spawn_local(howdah_router::loopback::confirm_reloads(
-        Arc::new(config.clone()),
-        context.settings.clone(),
-    ));
-    spawn_local(variables.keep(context.clone()));
-    let (declared, lists) = watch::channel(config.bootstrap.declared.clone());
-    let declarations = unless_stopped(signals, Declarations::read(config)).await?;
-    spawn_local(declarations.keep(lists.clone(), context.clone()));
-    let for_backups = context.for_backups(view, config, lists);
-    spawn_local(tasks::certificates::follow(context.clone()));
-    spawn_local(tasks::prewarm::keep_warm(context.clone()));
-    spawn_local(tasks::statistics::recount_after_promotions(context.clone()));
-    tasks::readings::start(config, api.settings.subscribe(), context.clone());
-    let custody = tasks::custody::start(context.clone());
+    tasks::subscriptions::start(&context);
+    tasks::defaults::start(&context, config.clone(), store.clone());
+    tasks::copy::start(&context, store.clone());
+    tasks::presumed_copy::start(&context, store.clone());
+    let own = Arc::new(config.clone());
+    context.start_worker(Task::LOOPBACK_RULES, async move |it| {
+        howdah_router::loopback::confirm_reloads(own.clone(), it.settings.clone()).await;
+    });
+    context.start_worker(Task::VARIABLES, async move |it| variables.keep(it).await);
+    let (declared, mut lists) = watch::channel(config.bootstrap.declared.clone());
+    let mut declarations = unless_stopped(signals, Declarations::read(config)).await?;
+    let for_backups = context.for_backups(view, config, lists.clone());
+    context.start_worker(Task::DECLARED_ROLES, async move |it| {
+        declarations.keep(&mut lists, it).await
+    });
+    tasks::certificates::start(&context);
+    tasks::prewarm::start(&context);
+    tasks::statistics::start(&context);
+    tasks::readings::start(config, api.settings.subscribe(), &context);
+    let custody = tasks::custody::start(&context);
     let (parameters, configured) = watch::channel(effective.parameters.clone());
-    spawn_local(tasks::silent_clients::end_sessions(
-        configured.clone(),
-        context.clone(),
-    ));
-    let upgrades = tasks::upgrade::start(context.clone(), configured);
+    tasks::silent_clients::start(&context, configured.clone());
+    let upgrades = tasks::upgrade::start(&context, configured);
     if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {
-        spawn_local(howdah_backup::task::followed_stanza::watch(
-            followed,
-            for_backups.clone(),
-        ));
+        howdah_backup::task::followed_stanza::start(followed, for_backups.clone());
     }
     let backups = howdah_backup::task::start(for_backups, store.clone(), backup_config);
     view.send_modify(|view| {
@@ -115,7 +99,7 @@ pub(super) async fn start(
         *view = Arc::new(next);
     });
     let citus =
-        (config.citus.as_ref()).map(|citus| Citus::start(citus, &config.name, store, context));
+        (config.citus.as_ref()).map(|citus| Citus::start(citus, &config.name, store, &context));
     Ok(Started {
         settings: TaskSettings {
             postgres: live_settings,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use howdah_config::server_files;
 use howdah_config::value::parse_bool_text;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::Settings;
 use howdah_postgres::process::{self, pidfile};
 use howdah_support::clock;
@@ -72,34 +73,39 @@ impl Seen {
     }
 }
 
-/// Runs until the agent ends. A server that finds a renewal half written keeps its certificate, and is reloaded again when the rest arrives.
-pub(in crate::host) async fn follow(context: Context) {
-    let (worker, mut seen) = (BlockingWorker::default(), Seen::default());
-    loop {
-        tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)).await;
-        // A server that is starting may already have read the files.
-        if context.view.borrow().postgres.is_none() {
-            continue;
-        }
-        let settings = context.settings();
-        let checking = move || {
-            if seen.has_changed(&settings)
-                && let pidfile::Found::Postmaster(server) = pidfile::find(&settings)
-            {
-                match process::reload(&server) {
-                    Ok(_) => tracing::info!(
-                        "PostgreSQL is reloaded, so that it uses its current TLS files"
-                    ),
-                    Err(error) => tracing::warn!(
-                        "cannot reload PostgreSQL for its current TLS files: {error}"
-                    ),
-                }
+/// A server that finds a renewal half written keeps its certificate, and is reloaded again when the rest arrives.
+pub(in crate::host) fn start(context: &Context) {
+    let (worker, mut last) = (BlockingWorker::default(), Seen::default());
+    context.start(
+        Task::CERTIFICATES,
+        |_| Some(()),
+        async move |context| {
+            tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)).await;
+            // A server that is starting may already have read the files.
+            if context.view.borrow().postgres.is_none() {
+                return Ok(Next::Now);
             }
-            seen
-        };
-        seen = worker
-            .run(FILE_IO_TIMEOUT, checking)
-            .await
-            .unwrap_or_default();
-    }
+            let (settings, mut seen) = (context.settings(), std::mem::take(&mut last));
+            let checking = move || {
+                if seen.has_changed(&settings)
+                    && let pidfile::Found::Postmaster(server) = pidfile::find(&settings)
+                {
+                    match process::reload(&server) {
+                        Ok(_) => tracing::info!(
+                            "PostgreSQL is reloaded, so that it uses its current TLS files"
+                        ),
+                        Err(error) => tracing::warn!(
+                            "cannot reload PostgreSQL for its current TLS files: {error}"
+                        ),
+                    }
+                }
+                seen
+            };
+            last = worker
+                .run(FILE_IO_TIMEOUT, checking)
+                .await
+                .unwrap_or_default();
+            Ok(Next::Now)
+        },
+    );
 }

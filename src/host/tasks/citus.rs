@@ -12,6 +12,7 @@ use howdah_core::ha::decision::{Job, StopPurpose};
 use howdah_core::ha::observation;
 use howdah_core::types::{MemberName, Moment, PgState, Role};
 use howdah_member::dcs::DcsError;
+use howdah_member::task::Task;
 use howdah_peers::{Client, Members};
 use howdah_postgres::sql::{Session, SqlError, Target};
 use howdah_stores::Store;
@@ -60,21 +61,23 @@ impl Citus {
         configured: &howdah_config::Citus,
         me: &MemberName,
         store: &Store,
-        context: Context,
+        context: &Context,
     ) -> Citus {
         let client = context.client.clone();
         let scope = context.view.borrow().scope.clone();
         let coordinator_task = (configured.group == COORDINATOR).then(|| {
-            let (sender, events) = mpsc::channel(64);
-            let coordinator_task = CoordinatorTask {
+            let (sender, mut events) = mpsc::channel(64);
+            let mut coordinator_task = CoordinatorTask {
                 database: configured.database.clone(),
                 store: Arc::clone(store),
-                context,
+                context: context.clone(),
                 event_queue: EventQueue::default(),
                 session: None,
                 last_problem: None,
             };
-            tokio::task::spawn_local(coordinator_task.run(events));
+            context.start_worker(Task::CITUS, async move |_| {
+                coordinator_task.run(&mut events).await
+            });
             sender
         });
         Citus {
@@ -274,7 +277,7 @@ struct CoordinatorTask {
 }
 
 impl CoordinatorTask {
-    async fn run(mut self, mut events: mpsc::Receiver<EventRequest>) {
+    async fn run(&mut self, events: &mut mpsc::Receiver<EventRequest>) {
         let mut settle_at = clock::now();
         loop {
             let now = clock::now();
@@ -318,7 +321,7 @@ impl CoordinatorTask {
                 continue;
             }
             if now >= settle_at {
-                let done = self.settle(&events).await;
+                let done = self.settle(events).await;
                 self.complain(done, "the periodic comparison");
                 settle_at = clock::now() + self.context.view.borrow().settings.loop_wait;
                 continue;

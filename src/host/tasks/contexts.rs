@@ -8,7 +8,6 @@ use howdah_config::declared::Declared;
 use howdah_config::{Config, Dynamic};
 use howdah_core::ha::decision::Data;
 use howdah_core::types::Role;
-use howdah_member::task::ViewReceiver;
 use howdah_view::node::{Command, CommandSender, RestartOutcome, ViewSender};
 use tokio::sync::{oneshot, watch};
 
@@ -23,7 +22,7 @@ impl Context {
         declared: watch::Receiver<Arc<Declared>>,
     ) -> howdah_backup::Context {
         howdah_backup::Context {
-            view: ViewReceiver::new(self.view.clone()),
+            view: self.member(),
             settings: self.settings.clone(),
             client: self.client.clone(),
             host: Arc::new(BackupHost {
@@ -41,7 +40,7 @@ impl Context {
 
     pub(in crate::host) fn for_moves(&self) -> howdah_moving::Context {
         howdah_moving::Context {
-            view: ViewReceiver::new(self.view.clone()),
+            view: self.member(),
             settings: self.settings.clone(),
             client: self.client.clone(),
             host: Arc::new(MoveHost(self.commands.clone())),

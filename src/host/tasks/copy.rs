@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
-use howdah_core::cluster::{Cluster, wire};
-use howdah_member::dcs::{Document, Expect, Freshness, Write};
+use anyhow::Context as _;
+use howdah_core::cluster::{Cluster, Primaries};
+use howdah_member::dcs::edit;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::Settings;
 use howdah_postgres::upkeep::copies;
 use howdah_stores::Store;
@@ -14,28 +15,19 @@ use howdah_view::node::NodeView;
 
 use super::Context;
 
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The time that the loop gets to show the result of a step.
 const STEP_DELAY: Duration = Duration::from_millis(100);
 
-pub(in crate::host) async fn switch_effects(context: Context, store: Store) {
-    let mut view = context.view.clone();
-    let is_due = |view: &NodeView| {
-        let now = clock::now();
-        view.takes_writes(now) && view.current_cluster(now).is_some_and(|it| has_work(it))
-    };
-    while view.wait_for(|it| is_due(it)).await.is_ok() {
-        let delay = match step(&context.settings(), &store).await {
-            Ok(()) => STEP_DELAY,
-            Err(error) => {
-                tracing::warn!(
-                    "cannot change the original's subscriptions and scheduled jobs yet: {error:#}"
-                );
-                RETRY_DELAY
-            }
-        };
-        tokio::time::sleep(delay).await;
-    }
+pub(in crate::host) fn start(context: &Context, store: Store) {
+    let condition = |view: &NodeView| has_work(view.current_cluster(clock::now())?).then_some(());
+    context.start(Task::COPY_EFFECTS, condition, async move |context| {
+        let settings = context.settings();
+        let switching =
+            async |cluster: &Cluster, it: &mut Primaries| switch(&settings, cluster, it).await;
+        let switched = edit(&*store, switching).await;
+        switched.context("cannot change the original's subscriptions and scheduled jobs yet")?;
+        Ok(Next::After(STEP_DELAY))
+    });
 }
 
 fn has_work(cluster: &Cluster) -> bool {
@@ -43,10 +35,12 @@ fn has_work(cluster: &Cluster) -> bool {
     cluster.has_inherited_effects() || (has_disabled && !cluster.is_copy())
 }
 
-async fn step(settings: &Settings, store: &Store) -> anyhow::Result<()> {
-    let cluster = store.load(Freshness::Latest).await?;
-    let mut primaries = cluster.primaries.clone();
-    let Some(fork) = primaries.fork.as_mut().filter(|_| has_work(&cluster)) else {
+async fn switch(
+    settings: &Settings,
+    cluster: &Cluster,
+    primaries: &mut Primaries,
+) -> anyhow::Result<()> {
+    let Some(fork) = primaries.fork.as_mut().filter(|_| has_work(cluster)) else {
         return Ok(());
     };
     if cluster.is_copy() {
@@ -61,17 +55,5 @@ async fn step(settings: &Settings, store: &Store) -> anyhow::Result<()> {
             copies::enable(settings, &effect).await?;
         }
     }
-    let text = wire::primaries_text(&primaries);
-    match store
-        .put(
-            Document::Primaries,
-            &text,
-            Expect::unchanged(primaries.revision),
-        )
-        .await
-    {
-        Write::Unknown(error) => bail!(error),
-        // After a conflict, the next step begins from the new document.
-        Write::Done(_) | Write::Refused(_) => Ok(()),
-    }
+    Ok(())
 }

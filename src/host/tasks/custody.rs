@@ -13,6 +13,7 @@ use howdah_core::wal::custody::{
     self, Action, Archived, Change, Duty, Keeper, Outcome, Place, Planner, Question, Report,
     Situation, WalInventory,
 };
+use howdah_member::task::Task;
 use howdah_postgres::Settings;
 use howdah_postgres::files::conninfo;
 use howdah_postgres::process::output::in_message;
@@ -55,10 +56,11 @@ struct Order {
     restore_command: Option<String>,
 }
 
-/// Starts the task. Needs a `LocalSet`.
-pub(in crate::host) fn start(context: Context) -> Custody {
+pub(in crate::host) fn start(context: &Context) -> Custody {
     let (orders, received) = watch::channel(None);
-    tokio::task::spawn_local(run(received, context));
+    context.start_worker(Task::UNARCHIVED_WAL, async move |it| {
+        run(received.clone(), it).await
+    });
     let keeper = Keeper::default();
     Custody { keeper, orders }
 }
@@ -148,7 +150,7 @@ impl Host {
 }
 
 /// Does a round for each order that the loop sends, until the agent ends.
-async fn run(mut orders: watch::Receiver<Option<Order>>, context: Context) {
+async fn run(mut orders: watch::Receiver<Option<Order>>, context: &Context) {
     let (mut planner, mut logged) = (Planner::default(), LogDedup::default());
     while orders.changed().await.is_ok() {
         let Some(order) = orders.borrow_and_update().clone() else {
@@ -165,7 +167,7 @@ async fn run(mut orders: watch::Receiver<Option<Order>>, context: Context) {
             spool: Spool::of(&settings.data_dir),
             settings,
             order: &order,
-            context: &context,
+            context,
             command: String::new(),
             remotes: BTreeMap::new(),
             trouble: None,

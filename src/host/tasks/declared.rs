@@ -104,9 +104,9 @@ impl Declarations {
     /// Applies the list at the start, after each reload, whenever the local server has started, perhaps with other data, and under each new leader,
     /// which may lack the last change. Runs until the agent ends.
     pub(in crate::host) async fn keep(
-        mut self,
-        mut lists: watch::Receiver<Arc<Declared>>,
-        context: Context,
+        &mut self,
+        lists: &mut watch::Receiver<Arc<Declared>>,
+        context: &Context,
     ) {
         loop {
             let declared = lists.borrow_and_update().clone();
@@ -115,7 +115,7 @@ impl Declarations {
             }
             tokio::select! {
                 changed = lists.changed() => if changed.is_err() { return },
-                _ = self.follow_starts(&declared, &context) => return,
+                _ = self.follow_starts(&declared, context) => return,
             }
         }
     }

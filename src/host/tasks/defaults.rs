@@ -1,15 +1,12 @@
 //! Writes the defaults that the dynamic configuration lacks, so that a cluster's behaviour does not depend on its age. Only the leader does, and not in
 //! a pause.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use anyhow::bail;
+use anyhow::Context as _;
 use howdah_config::defaults::Missing;
 use howdah_config::{Config, env};
-use howdah_core::cluster::{Cluster, wire};
 use howdah_core::types::PgState;
-use howdah_member::dcs::{Document, Expect, Refusal, Write};
+use howdah_member::dcs::edit;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::Settings;
 use howdah_postgres::inspection::production::parameters_in_files;
 use howdah_postgres::sql::SqlError;
@@ -19,9 +16,6 @@ use howdah_view::node::NodeView;
 use serde_json::{Map, Value};
 
 use super::Context;
-use crate::host::log_dedup::LogDedup;
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What the dynamic configuration `cluster` lacks.
 pub(in crate::host) async fn missing(
@@ -45,74 +39,55 @@ pub(in crate::host) async fn missing(
     Ok(missing)
 }
 
-/// The cluster, if this member may change its configuration.
-fn led(view: &NodeView) -> Option<&Arc<Cluster>> {
-    let now = clock::now();
-    let may_change = view.is_leader(now) && view.state == PgState::Running && !view.settings.pause;
-    view.current_cluster(now).filter(|_| may_change)
-}
-
-/// Runs until the agent ends.
-pub(in crate::host) async fn keep_written(config: Config, context: Context, store: Store) {
-    let (mut view, mut logged) = (context.view.clone(), LogDedup::default());
+pub(in crate::host) fn start(context: &Context, config: Config, store: Store) {
+    let condition = |view: &NodeView| (view.state == PgState::Running).then_some(());
     let mut checked = None;
-    loop {
+    context.start(Task::DEFAULTS, condition, async move |context| {
+        let view = context.view.borrow().clone();
+        let (Some(cluster), Some(postgres)) = (view.current_cluster(clock::now()), &view.postgres)
+        else {
+            return Ok(Next::Turn);
+        };
         // All that the missing defaults depend on.
-        let inputs = |view: &NodeView| {
-            let (cluster, postgres) = (led(view)?, view.postgres.as_ref()?);
-            Some((
-                cluster.config_revision,
-                cluster.has_patroni_member(),
-                postgres.server_version,
-            ))
-        };
-        let is_due = |it: &Arc<NodeView>| inputs(it).is_some_and(|it| Some(it) != checked);
-        let Ok(seen) = view.wait_for(is_due).await.map(|it| Arc::clone(&it)) else {
-            return;
-        };
-        let looked_at = inputs(&seen);
-        match write(&config, &seen, &context.settings(), &store).await {
-            Ok(()) => checked = looked_at,
-            Err(error) => {
-                let why = howdah_support::causes::line(&error);
-                if logged.is_new_line(&why) {
-                    tracing::warn!("cannot write the defaults that the cluster lacks yet: {why}");
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
+        let inputs = (
+            cluster.config_revision,
+            cluster.has_patroni_member(),
+            postgres.server_version,
+        );
+        if let Some(stored) = cluster.config.as_ref().filter(|_| checked != Some(inputs)) {
+            let written = write(&config, &stored.data, &view, &context.settings(), &store).await;
+            written.context("cannot write the defaults that the cluster lacks yet")?;
+            checked = Some(inputs);
         }
-    }
+        Ok(Next::Turn)
+    });
 }
 
 async fn write(
     config: &Config,
+    seen: &Map<String, Value>,
     view: &NodeView,
     server: &Settings,
     store: &Store,
 ) -> anyhow::Result<()> {
-    let Some(stored) = led(view).and_then(|it| it.config.as_ref()) else {
-        return Ok(());
-    };
-    let lacking = missing(config, &stored.data, view, server).await?.to_write;
+    let lacking = missing(config, seen, view, server).await?.to_write;
     if lacking.is_empty() {
         return Ok(());
     }
-    let mut data = stored.data.clone();
-    let mut lines = Vec::new();
-    for (key, value) in lacking {
-        lines.push(format!("{key} = {value}"));
-        env::put(&mut data, key, value);
-    }
-    let (text, expect) = (wire::config_text(&data), Expect::At(stored.revision));
-    match store.put(Document::Config, &text, expect).await {
-        Write::Done(_) => tracing::info!(
-            "added defaults to the dynamic configuration: {}",
-            lines.join(", ")
-        ),
-        // The other writer's revision is looked at next.
-        Write::Refused(Refusal::Precondition) => {}
-        Write::Refused(Refusal::Rejected(why)) => bail!("the store refuses them: {why}"),
-        Write::Unknown(error) => bail!(error),
+    let adding = async |_: &_, data: &mut Map<String, Value>| {
+        let mut lines = Vec::new();
+        // Another writer's document is looked at next.
+        if data == seen {
+            for (key, value) in &lacking {
+                lines.push(format!("{key} = {value}"));
+                env::put(data, key, value.clone());
+            }
+        }
+        Ok(lines.join(", "))
+    };
+    let added = edit(&**store, adding).await?;
+    if !added.is_empty() {
+        tracing::info!("added defaults to the dynamic configuration: {added}");
     }
     Ok(())
 }

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use howdah_member::task::Task;
 use howdah_postgres::Settings;
 use howdah_postgres::inspection::observe::{Observer, SampleOptions};
 use howdah_view::node::{LiveStatus, PostgresStatus};
 use tokio::sync::{mpsc, oneshot, watch};
+
+use super::Context;
 
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -14,16 +17,17 @@ const QUEUE_CAPACITY: usize = 64;
 /// How long one query may take.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Starts the task; it ends with the last copy of the handle.
-pub(in crate::host) fn start(settings: watch::Receiver<Settings>) -> LiveStatus {
-    let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
-    tokio::task::spawn_local(serve(settings, requests));
+pub(in crate::host) fn start(context: &Context) -> LiveStatus {
+    let (sender, mut requests) = mpsc::channel(QUEUE_CAPACITY);
+    context.start_worker(Task::LIVE_STATUS, async move |it| {
+        serve(it.settings.clone(), &mut requests).await
+    });
     LiveStatus(sender)
 }
 
 async fn serve(
     mut settings: watch::Receiver<Settings>,
-    mut requests: mpsc::Receiver<oneshot::Sender<Option<PostgresStatus>>>,
+    requests: &mut mpsc::Receiver<oneshot::Sender<Option<PostgresStatus>>>,
 ) {
     let mut observer = Observer::new();
     loop {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use anyhow::Context as _;
 use howdah_config::{Config, DcsSection, parent_of};
 use howdah_core::ha::is_store_in_use;
 use howdah_core::ha::observation::{FormerStore, Observation};
@@ -10,6 +11,7 @@ use howdah_core::tunables::Tunables;
 use howdah_core::types::{MemberName, Moment};
 use howdah_member::agent::Agent;
 use howdah_member::agent::other_store::StoreCheck;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::directory::membership;
 use howdah_stores::StoreDisk;
 use howdah_support::clock;
@@ -18,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Context;
-use crate::host::log_dedup::LogDedup;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct MembershipRecord {
@@ -135,7 +136,7 @@ pub(in crate::host) async fn give_way_to_survivor(config: &Config) -> anyhow::Re
 /// Starts the task, and returns what the record says about another store, and the check of the peers that may use one.
 pub(in crate::host) async fn start(
     config: &Config,
-    context: Context,
+    context: &Context,
 ) -> (Membership, Option<FormerStore>, StoreCheck) {
     let found = spawn_blocking_with(config, |config| Ok(MembershipRecord::read(config)))
         .await
@@ -177,7 +178,7 @@ pub(in crate::host) async fn start(
     let is_return = former
         .as_ref()
         .is_some_and(|it| !it.left_servers.is_disjoint(&own.servers));
-    tokio::task::spawn_local(keep(membership.in_force.subscribe(), context));
+    keep(context, membership.in_force.subscribe());
     let former = former.map(|it| FormerStore {
         peers: it
             .members
@@ -239,33 +240,36 @@ impl Membership {
 }
 
 /// Writes the record beside the loop, which must not wait for the disk.
-async fn keep(mut in_force: watch::Receiver<Option<MembershipRecord>>, context: Context) {
-    let (mut written, mut logged) = (None, LogDedup::default());
-    while in_force.changed().await.is_ok() {
-        // A job may be replacing the directory of a stopped server, and an operator may have done so before any start.
-        let started = (context.view.borrow().postgres.as_ref()).map(|it| it.postmaster_start_time);
-        let record = in_force.borrow().clone();
-        let Some(record) =
-            record.filter(|it| started.is_some() || it.peer_in_other_store.is_some())
-        else {
-            continue;
-        };
-        let wanted = Some((record.clone(), started));
-        if written == wanted {
-            continue;
-        }
-        let data_dir = context.settings().data_dir;
-        match spawn_blocking_with(&record, move |it| it.write(&data_dir)).await {
-            Ok(()) => written = wanted,
-            Err(error)
-                if error.kind() != std::io::ErrorKind::NotFound
-                    && logged.is_new_line(&error.to_string()) =>
-            {
-                tracing::warn!(
-                    "cannot record this member's store and peers in its data directory: {error}"
-                );
+fn keep(context: &Context, mut in_force: watch::Receiver<Option<MembershipRecord>>) {
+    let mut written = None;
+    context.start(
+        Task::MEMBERSHIP,
+        |_| Some(()),
+        async move |context| {
+            if in_force.changed().await.is_err() {
+                return Ok(Next::Never);
             }
-            Err(_) => {}
-        }
-    }
+            // A job may be replacing the directory of a stopped server, and an operator may have done so before any start.
+            let started =
+                (context.view.borrow().postgres.as_ref()).map(|it| it.postmaster_start_time);
+            let record = in_force.borrow().clone();
+            if let Some(record) =
+                record.filter(|it| started.is_some() || it.peer_in_other_store.is_some())
+                && let wanted = Some((record.clone(), started))
+                && written != wanted
+            {
+                let data_dir = context.settings().data_dir;
+                match spawn_blocking_with(&record, move |it| it.write(&data_dir)).await {
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                    result => {
+                        result.context(
+                            "cannot record this member's store and peers in its data directory",
+                        )?;
+                        written = wanted;
+                    }
+                }
+            }
+            Ok(Next::Now)
+        },
+    );
 }

@@ -6,62 +6,51 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah_config::dynamic::Dynamic;
-use howdah_config::{Config, env, name_at_source, value};
-use howdah_core::cluster::wire;
-use howdah_member::dcs::{Document, Expect, Write};
-use howdah_member::task::MemberView;
+use howdah_config::{env, name_at_source, value};
+use howdah_core::backoff::Backoff;
+use howdah_member::dcs::edit;
+use howdah_member::task::{MemberView as _, Next, Task};
 use howdah_postgres::files::conninfo::Upstream;
 use howdah_postgres::sql::Target;
 use howdah_postgres::wal::senders;
 use howdah_stores::Store;
 use howdah_support::clock;
 use howdah_view::node::NodeView;
+use serde_json::{Map, Value};
 
 use super::Context;
 
-/// The pause between looks doubles from the first to the last.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The pause before each look.
+const PAUSES: Backoff = Backoff::millis(1000, 60_000);
 /// The source may admit only replication connections, and logs each refusal.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3600);
 
-fn is_due(view: &Arc<NodeView>) -> bool {
+fn is_due(view: &NodeView) -> bool {
     let is_unnamed = |it: &Arc<_>| value::at(it, name_at_source::KEY).is_none();
     view.settings.standby_cluster
-        && !view.settings.pause
-        && view.is_leader(clock::now())
         && view.configuration.as_ref().is_some_and(is_unnamed)
-        && MemberView::is_streaming(view.as_ref())
+        && view.is_streaming()
 }
 
-/// Runs until the agent ends.
-pub(in crate::host) async fn keep_distinct(config: Config, context: Context, store: Store) {
-    let mut view = context.view.clone();
-    while view.wait_for(is_due).await.is_ok() {
-        let looking = async {
-            let mut pause = PAUSES.0;
-            loop {
-                tokio::time::sleep(pause).await;
-                pause = match look(&config, &context, &store).await {
-                    Ok(()) => PAUSES.1.min(pause * 2),
-                    Err(error) => {
-                        let why = howdah_support::causes::line(&error);
-                        tracing::info!(
-                            "cannot see whether the source has another standby with this member's name: {why}. If it may, set {}",
-                            name_at_source::KEY
-                        );
-                        PAUSE_AFTER_FAILURE
-                    }
-                };
+pub(in crate::host) fn start(context: &Context, store: Store) {
+    let condition = |view: &NodeView| is_due(view).then_some(());
+    context.start(Task::NAME_AT_SOURCE, condition, async move |context| {
+        let mut pauses = PAUSES;
+        loop {
+            tokio::time::sleep(pauses.step()).await;
+            if let Err(error) = look(context, &store).await {
+                tracing::info!(
+                    "cannot see whether the source has another standby with this member's name: {}. If it may, set {}",
+                    howdah_support::causes::line(&error),
+                    name_at_source::KEY
+                );
+                return Ok(Next::After(PAUSE_AFTER_FAILURE));
             }
-        };
-        tokio::select! {
-            () = looking => {}
-            _ = view.wait_for(|view| !is_due(view)) => {}
         }
-    }
+    });
 }
 
-async fn look(config: &Config, context: &Context, store: &Store) -> anyhow::Result<()> {
+async fn look(context: &Context, store: &Store) -> anyhow::Result<()> {
     let view = context.view.borrow().clone();
     let stored = view.current_cluster(clock::now());
     let (Some(stored), Some(postgres)) = (stored.and_then(|it| it.config.as_ref()), &view.postgres)
@@ -91,16 +80,22 @@ async fn look(config: &Config, context: &Context, store: &Store) -> anyhow::Resu
     else {
         return Ok(());
     };
-    let (mut data, name) = (stored.data.clone(), name_at_source::distinct(&config.scope));
-    env::put(&mut data, name_at_source::KEY, name.as_str().into());
-    let (text, expect) = (wire::config_text(&data), Expect::At(stored.revision));
-    // After any other outcome, the next look tries again.
-    if let Write::Done(_) = store.put(Document::Config, &text, expect).await {
-        tracing::warn!(
-            "the source has several standbys named {}, at {}, and cannot tell whose confirmations it gets; this cluster connects as {name} from now on",
-            found.name,
-            found.addresses.join(" and ")
-        );
+    let name = name_at_source::distinct(&view.scope);
+    // The write ends this task's condition, and with it the step.
+    tracing::warn!(
+        "the source has several standbys named {}, at {}, and cannot tell whose confirmations it gets; this cluster connects as {name} from now on",
+        found.name,
+        found.addresses.join(" and ")
+    );
+    let naming = async |_: &_, data: &mut Map<String, Value>| {
+        if value::at(data, name_at_source::KEY).is_none() {
+            env::put(data, name_at_source::KEY, name.as_str().into());
+        }
+        Ok(())
+    };
+    // The next look tries again.
+    if let Err(error) = edit(&**store, naming).await {
+        tracing::info!("that name is not in force yet: {error:#}");
     }
     Ok(())
 }

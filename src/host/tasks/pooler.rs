@@ -2,19 +2,17 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use howdah_config::Config;
 use howdah_config::pooler::password_in_use;
 use howdah_core::secret::Secret;
+use howdah_member::task::{MemberView as _, Next, Task};
 use howdah_postgres::sql::SqlError;
 use howdah_postgres::upkeep::pooler::{ROLE, has_password, provide_role, standbys};
-use howdah_support::clock;
 use howdah_view::node::NodeView;
 use tokio::sync::watch;
 
 use super::Context;
-
-/// The delay before a retry after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// How often the members are checked while a new password waits for them.
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,63 +55,34 @@ async fn members_left_behind(
     Ok(names.filter(|name| !standbys.contains(name)).collect())
 }
 
-/// Keeps the lookup role up to date whenever this member leads. Runs until the agent ends.
-pub(in crate::host) async fn provide(
-    mut passwords: watch::Receiver<Option<Secret>>,
-    context: Context,
-) {
-    let mut view = context.view.clone();
-    let mut last_problem = None;
-    loop {
-        // The role is replicated with the data, so a new leader checks again and normally finds it.
-        let leads = |view: &std::sync::Arc<NodeView>| {
-            let writes = view.postgres.as_ref().is_some_and(|it| it.is_writable());
-            // Until a move is over, the agent's database may not be the one that poolers use.
-            let is_closed = view
-                .configuration
-                .as_deref()
-                .is_some_and(howdah_core::moving::is_closed);
-            writes && !is_closed && view.leader_until.is_some_and(|until| clock::now() < until)
+/// Keeps the lookup role up to date. It is replicated with the data, so a new leader normally finds it. Until a move is over, the agent's database may
+/// not be the one that poolers use.
+pub(in crate::host) fn start(context: &Context, passwords: watch::Receiver<Option<Secret>>) {
+    let (wanted, mut awaited) = (passwords.clone(), Vec::new());
+    let condition = move |view: &NodeView| wanted.borrow().clone().filter(|_| view.is_writable());
+    context.start(Task::POOLER_ROLE, condition, async move |context| {
+        let Some(password) = passwords.borrow().clone() else {
+            return Ok(Next::Turn);
         };
-        if view.wait_for(leads).await.is_err() {
-            return;
+        let failure = || format!("no pooler can look users up as {ROLE}");
+        let members = members_left_behind(context, &password)
+            .await
+            .with_context(failure)?;
+        if std::mem::replace(&mut awaited, members) != awaited && !awaited.is_empty() {
+            let members = awaited.join(", ");
+            tracing::info!(
+                "the role {ROLE} keeps its previous password until these members stream: {members}"
+            );
         }
-        let pooler_password = passwords.borrow_and_update().clone();
-        if let Some(password) = pooler_password {
-            let current = context.settings();
-            let provided = match members_left_behind(&context, &password).await {
-                Ok(members) if members.is_empty() => provide_role(&current, &password).await,
-                Ok(members) => {
-                    let members = members.join(", ");
-                    if last_problem.as_ref() != Some(&members) {
-                        tracing::info!(
-                            "the role {ROLE} keeps its previous password until these members stream: {members}"
-                        );
-                    }
-                    last_problem = Some(members);
-                    tokio::time::sleep(ROTATION_POLL_INTERVAL).await;
-                    continue;
-                }
-                Err(error) => Err(error),
-            };
-            match provided {
-                Ok(true) => tracing::info!("poolers look users up as the role {ROLE}"),
-                Ok(false) => {}
-                Err(error) => {
-                    let error = error.to_string();
-                    if last_problem.as_ref() != Some(&error) {
-                        tracing::warn!("no pooler can look users up as {ROLE}: {error}");
-                    }
-                    last_problem = Some(error);
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    continue;
-                }
-            }
+        if !awaited.is_empty() {
+            return Ok(Next::After(ROTATION_POLL_INTERVAL));
         }
-        last_problem = None;
-        tokio::select! {
-            changed = passwords.changed() => if changed.is_err() { return },
-            ended = view.wait_for(|view| !leads(view)) => if ended.is_err() { return },
+        if provide_role(&context.settings(), &password)
+            .await
+            .with_context(failure)?
+        {
+            tracing::info!("poolers look users up as the role {ROLE}");
         }
-    }
+        Ok(Next::Occasion)
+    });
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::Context as _;
 use howdah_config::inherited::{self, Inherited};
-use howdah_core::cluster::{Cluster, wire};
-use howdah_core::types::Revision;
-use howdah_member::dcs::{Document, Expect, Freshness, Write};
+use howdah_core::cluster::{Cluster, Primaries};
+use howdah_member::dcs::edit;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::Settings;
 use howdah_postgres::inspection::usage::{self, Room};
 use howdah_postgres::sql::Target;
@@ -16,32 +16,30 @@ use howdah_stores::Store;
 use howdah_support::clock;
 use howdah_support::threads::spawn_blocking_with;
 use howdah_view::node::NodeView;
+use serde_json::{Map, Value};
 
 use super::Context;
-use crate::host::log_dedup::LogDedup;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the archiver gets to discard the WAL before a checkpoint frees its space.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(in crate::host) async fn limit_wal(context: Context, store: Store) {
-    let (mut view, mut logged) = (context.view.clone(), LogDedup::default());
-    let is_due = |view: &NodeView| {
-        let keeps = |it: &Cluster| it.primaries.keeps_wal() || is_kept_by_command(it);
-        view.takes_writes(clock::now())
-            && view
-                .current_cluster(clock::now())
-                .is_some_and(|it| keeps(it))
-    };
-    while view.wait_for(|it| is_due(it)).await.is_ok() {
-        let last = view.borrow().clone();
-        if let Err(error) = step(&context.settings(), &store, &last).await
-            && logged.is_new_line(&error.to_string())
-        {
-            tracing::warn!("cannot limit the WAL that this copy keeps: {error:#}");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+pub(in crate::host) fn start(context: &Context, store: Store) {
+    // The step goes on after its writes have ended the keeping, so that is not the task's condition.
+    context.start(
+        Task::COPY_WAL,
+        |_| Some(()),
+        async move |context| {
+            let view = context.view.borrow().clone();
+            let cluster = view.current_cluster(clock::now());
+            if !cluster.is_some_and(|it| it.primaries.keeps_wal() || is_kept_by_command(it)) {
+                return Ok(Next::Turn);
+            }
+            let limited = step(&context.settings(), &store, &view).await;
+            limited.context("cannot limit the WAL that this copy keeps")?;
+            Ok(Next::After(POLL_INTERVAL))
+        },
+    );
 }
 
 /// Whether the substitute for the user's own `archive_command` keeps the WAL.
@@ -81,56 +79,35 @@ async fn step(settings: &Settings, store: &Store, view: &NodeView) -> anyhow::Re
             Some("it would take more than a tenth of the volume or a quarter of its free space")
         }
     };
-    let mut cluster = store.load(Freshness::Latest).await?;
-    if let Some(reason) = reason.filter(|_| cluster.primaries.keeps_wal()) {
-        let primaries = &mut cluster.primaries;
+    let dropping = async |_: &_, primaries: &mut Primaries| {
+        let reason = reason.filter(|_| primaries.keeps_wal());
         primaries
             .fork
             .iter_mut()
-            .for_each(|it| it.has_dropped_wal = true);
-        put(
-            store,
-            Document::Primaries,
-            &wire::primaries_text(primaries),
-            primaries.revision,
-        )
-        .await?;
+            .for_each(|it| it.has_dropped_wal |= reason.is_some());
+        Ok((reason, primaries.keeps_wal()))
+    };
+    let (dropped, keeps) = edit(&**store, dropping).await?;
+    if let Some(reason) = dropped {
         tracing::warn!(
             "this cluster is taken for a copy, and discards its unarchived WAL for good, because {reason}. If it is the original, run \
              `patronictl continue-alone --replaces`; nothing that it has written can be restored until it has a new full backup"
         );
     }
-    if cluster.primaries.keeps_wal() {
+    if keeps {
         return Ok(());
     }
-    if is_kept_by_command(&cluster)
-        && let Some(mut config) = cluster.config
-    {
-        inherited::keep_wal(&mut config.data, false);
-        put(
-            store,
-            Document::Config,
-            &wire::config_text(&config.data),
-            cluster.config_revision,
-        )
-        .await?;
-    }
+    let releasing = async |cluster: &Cluster, data: &mut Map<String, Value>| {
+        if is_kept_by_command(cluster) && !cluster.primaries.keeps_wal() {
+            inherited::keep_wal(data, false);
+        }
+        Ok(())
+    };
+    edit(&**store, releasing).await?;
     if !is_upgrading {
         free_space(settings).await?;
     }
     Ok(())
-}
-
-async fn put(
-    store: &Store,
-    document: Document,
-    text: &str,
-    revision: Option<Revision>,
-) -> anyhow::Result<()> {
-    match store.put(document, text, Expect::unchanged(revision)).await {
-        Write::Done(_) => Ok(()),
-        Write::Unknown(_) | Write::Refused(_) => bail!("the store has not confirmed the change"),
-    }
 }
 
 /// Has PostgreSQL remove the discarded WAL, which it does only in a checkpoint.

@@ -6,12 +6,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use howdah_core::cluster::Cluster;
 use howdah_core::types::{MemberName, ReplicationState};
+use howdah_member::task::{Next, Task};
 use howdah_peers::{Client, Members};
 use howdah_postgres::Settings;
 use howdah_postgres::inspection::buffers;
 use howdah_postgres::sql::SqlError;
 use howdah_support::clock;
 use howdah_support::prewarm::{Batch, Extent, MAX_BATCH_EXTENTS};
+use howdah_view::node::NodeView;
 use hyper::Method;
 
 use super::Context;
@@ -137,43 +139,27 @@ async fn send(to: &Successor, extents: &[Extent], rate: Option<NonZeroU32>) {
 }
 
 /// Keeps the standbys warm for a failover, whenever this member is a busy primary.
-pub(in crate::host) async fn keep_warm(context: Context) {
-    let (mut pause, mut used_before, mut last_error) = (INTERVAL, 0, None);
-    loop {
+pub(in crate::host) fn start(context: &Context) {
+    let (mut pause, mut used_before) = (INTERVAL, 0);
+    let condition = |view: &NodeView| NonZeroU32::new(view.settings.prewarm_rate);
+    context.start(Task::PREWARM, condition, async move |context| {
         tokio::time::sleep(pause).await;
-        let (view, now) = (context.view.borrow().clone(), clock::now());
-        let is_primary = view.is_leader(now)
-            && !view.settings.pause
-            && view.postgres.as_ref().is_some_and(|it| it.is_writable());
-        let (Some(cluster), Some(rate), true) = (
-            view.current_cluster(now),
-            NonZeroU32::new(view.settings.prewarm_rate),
-            is_primary,
-        ) else {
-            continue;
+        let (view, settings) = (context.view.borrow().clone(), context.settings());
+        let Some(cluster) = view.current_cluster(clock::now()) else {
+            return Ok(Next::Now);
         };
         let members = Members::new(context.client.clone(), &view.scope, cluster.system_ids());
-        let (successors, settings) = (
-            successors(&members, cluster, &view.name),
-            context.settings(),
-        );
+        let successors = successors(&members, cluster, &view.name);
         if successors.is_empty() {
-            continue;
+            return Ok(Next::Now);
         }
         let used = buffers::blocks_used(&settings).await.unwrap_or(used_before);
-        if std::mem::replace(&mut used_before, used).abs_diff(used) < BUSY_BLOCKS {
-            continue;
+        if std::mem::replace(&mut used_before, used).abs_diff(used) >= BUSY_BLOCKS {
+            let took = warm(&settings, &successors, condition(&view)).await.map_err(|error| {
+                anyhow::anyhow!("the standbys' caches are not warmed: {error}. Install PostgreSQL's contrib modules, or set prewarm_rate to 0")
+            })?;
+            pause = INTERVAL.max(took * 100);
         }
-        match warm(&settings, &successors, Some(rate)).await {
-            Ok(took) => pause = INTERVAL.max(took * 100),
-            Err(error) => {
-                let error = error.to_string();
-                if last_error.replace(error.clone()).as_ref() != Some(&error) {
-                    tracing::warn!(
-                        "the standbys' caches are not warmed: {error}. Install PostgreSQL's contrib modules, or set prewarm_rate to 0"
-                    );
-                }
-            }
-        }
-    }
+        Ok(Next::Now)
+    });
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use howdah_api::ApiSettings;
 use howdah_config::{Config, DcsSection};
 use howdah_core::types::{PgState, WallTime};
+use howdah_member::task::Task;
 use howdah_postgres::Settings;
 use howdah_postgres::inspection::{hazards, usage};
 use howdah_postgres::sql::{Session, SqlError, Target};
@@ -30,26 +31,27 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Files that take longer to read count as unreadable.
 const FILE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts the task, which runs until the agent ends.
 pub(in crate::host) fn start(
     config: &Config,
     api: watch::Receiver<Arc<ApiSettings>>,
-    context: Context,
+    context: &Context,
 ) {
     let store = match &config.dcs {
         DcsSection::Raft(raft) if raft.self_addr.is_some() => Some(raft.data_dir.clone()),
         _ => None,
     };
-    let reader = Reader {
+    let mut reader = Reader {
         store,
         ..Reader::default()
     };
-    tokio::task::spawn_local(keep_reading(reader, api, context));
+    context.start_worker(Task::READINGS, async move |it| {
+        keep_reading(&mut reader, &api, it.clone()).await
+    });
 }
 
 async fn keep_reading(
-    mut reader: Reader,
-    api: watch::Receiver<Arc<ApiSettings>>,
+    reader: &mut Reader,
+    api: &watch::Receiver<Arc<ApiSettings>>,
     mut context: Context,
 ) {
     let cache = context.view.borrow().readings.clone();

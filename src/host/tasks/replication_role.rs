@@ -1,33 +1,29 @@
 //! Creates the replication role in a database that was made without Howdah, so that the other members of the production mode can clone it.
 
-use std::time::Duration;
-
+use anyhow::Context as _;
 use howdah_core::types::PgVersion;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::Settings;
 use howdah_postgres::creation::{bootstrap, provision};
-use howdah_support::clock;
+use howdah_view::node::NodeView;
 
 use super::Context;
 
-/// The delay before a retry after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
-
-/// Ends once this member has led and found the role there, because the role is replicated with the data.
-pub(in crate::host) async fn provide(context: Context) {
-    let mut view = context.view.clone();
-    loop {
-        let version = match view.wait_for(|it| it.takes_writes(clock::now())).await {
-            Ok(view) => view.postgres.as_ref().map(|it| it.server_version),
-            Err(_) => return,
-        };
-        if let Some(version) = version {
-            match create_if_missing(&context.settings(), version).await {
-                Ok(()) => return,
-                Err(error) => tracing::warn!("cannot create the replication role: {error:#}"),
-            }
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+/// The task ends once this member has led and found the role there, because the role is replicated with the data.
+pub(in crate::host) fn start(context: &Context) {
+    let version = |view: &NodeView| Some(view.postgres.as_ref()?.server_version);
+    context.start(
+        Task::REPLICATION_ROLE,
+        |_| Some(()),
+        async move |context| {
+            let Some(version) = version(&context.view.borrow()) else {
+                return Ok(Next::Turn);
+            };
+            let created = create_if_missing(&context.settings(), version).await;
+            created.context("cannot create the replication role")?;
+            Ok(Next::Never)
+        },
+    );
 }
 
 async fn create_if_missing(settings: &Settings, version: PgVersion) -> anyhow::Result<()> {

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use howdah_config::value;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::files::params::Parameters;
 use howdah_postgres::upkeep::idle;
-use howdah_support::clock;
 use howdah_support::silent_peers::{Keepalive, LOOK_INTERVAL, SilentPeers};
 use tokio::sync::watch;
 
@@ -18,28 +19,24 @@ fn limit(parameters: &Parameters) -> Option<Duration> {
     Keepalive::read(idle?, interval?, count?).map(Keepalive::limit)
 }
 
-/// Runs until the agent ends.
-pub(in crate::host) async fn end_sessions(
-    mut parameters: watch::Receiver<Parameters>,
-    context: Context,
-) {
+pub(in crate::host) fn start(context: &Context, parameters: watch::Receiver<Parameters>) {
     let mut clients = SilentPeers::default();
-    loop {
-        let found = parameters.wait_for(|it| limit(it).is_some()).await;
-        let Some(limit) = found.ok().and_then(|it| limit(&it)) else {
-            return;
-        };
-        tokio::time::sleep_until(clock::beat(LOOK_INTERVAL)).await;
-        let settings = context.settings();
-        let silent = clients.look(settings.port, limit).await;
-        match idle::end_lost(&settings, &silent).await {
-            Ok(0) => {}
-            Ok(count) => {
-                tracing::info!("ended {count} sessions whose client's host does not answer")
+    context.start(
+        Task::SILENT_CLIENTS,
+        |_| Some(()),
+        async move |context| {
+            let Some(limit) = limit(&parameters.borrow()) else {
+                return Ok(Next::Turn);
+            };
+            let settings = context.settings();
+            let silent = clients.look(settings.port, limit).await;
+            let ended = idle::end_lost(&settings, &silent).await;
+            let count =
+                ended.context("cannot end the sessions whose client's host does not answer")?;
+            if count > 0 {
+                tracing::info!("ended {count} sessions whose client's host does not answer");
             }
-            Err(error) => tracing::warn!(
-                "cannot end the sessions whose client's host does not answer: {error}"
-            ),
-        }
-    }
+            Ok(Next::After(LOOK_INTERVAL))
+        },
+    );
 }

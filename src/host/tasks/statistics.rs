@@ -1,10 +1,9 @@
 //! Has a new primary [count its dead rows](howdah_postgres::upkeep::statistics) again.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use howdah_member::task::{MemberView as _, Next, Task};
 use howdah_postgres::upkeep::statistics;
-use howdah_support::clock;
 use howdah_view::node::NodeView;
 
 use super::Context;
@@ -15,25 +14,14 @@ const START_DELAY: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_PASSES: u32 = 5;
 
-/// Runs until the agent ends.
-pub(in crate::host) async fn recount_after_promotions(context: Context) {
-    let mut view = context.view.clone();
-    let is_due = |view: &Arc<NodeView>| {
-        view.settings.analyze_after_promotion
-            && !view.settings.pause
-            && view.is_leader(clock::now())
-            && view.postgres.as_ref().is_some_and(|it| it.is_writable())
+pub(in crate::host) fn start(context: &Context) {
+    let condition = |view: &NodeView| {
+        (view.settings.analyze_after_promotion && view.is_writable()).then_some(())
     };
-    while view.wait_for(is_due).await.is_ok() {
-        let once = async {
-            recount(&context).await;
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            () = once => {}
-            _ = view.wait_for(|view| !is_due(view)) => {}
-        }
-    }
+    context.start(Task::STATISTICS, condition, async |context| {
+        recount(context).await;
+        Ok(Next::Occasion)
+    });
 }
 
 async fn recount(context: &Context) {

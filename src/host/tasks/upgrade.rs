@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use howdah_core::ha::decision::Data;
 use howdah_core::types::{Moment, PgVersion};
+use howdah_member::task::Task;
 use howdah_postgres::files::params::Parameters;
 use howdah_postgres::server::majors;
 use howdah_postgres::sql::{Session, SqlError, Target};
@@ -38,27 +39,22 @@ const ARCHIVE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the new server may take to accept writes once the data is upgraded. This is longer than any start should take.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Starts the task, which ends with the agent.
 pub(in crate::host) fn start(
-    context: Context,
+    context: &Context,
     configured: watch::Receiver<Parameters>,
 ) -> Upgrades {
     let (report, reports) = watch::channel(Arc::default());
     let (sender, requests) = mpsc::channel(16);
-    tokio::task::spawn_local(collations::watch(
-        context.clone(),
-        report.clone(),
-        sender.clone(),
-    ));
-    tokio::task::spawn_local(locales::watch(context.clone(), report.clone()));
-    let worker = UpgradeWorker {
-        context,
+    collations::start(context, report.clone(), sender.clone());
+    locales::start(context, report.clone());
+    let mut worker = UpgradeWorker {
+        context: context.clone(),
         configured,
         report,
         requests,
         looked: None,
     };
-    tokio::task::spawn_local(worker.run());
+    context.start_worker(Task::UPGRADE, async move |_| worker.run().await);
     Upgrades {
         report: reports,
         requests: sender,
@@ -76,7 +72,16 @@ struct UpgradeWorker {
 }
 
 impl UpgradeWorker {
-    async fn run(mut self) {
+    async fn run(&mut self) {
+        // A panic may have interrupted an upgrade, and its caller waits for the end.
+        update_report(&self.report, |report| {
+            report.awaits_archive = false;
+            if let Some(last) = &mut report.last {
+                last.end.get_or_insert_with(|| {
+                    Err("the task has failed; see the leader's log".to_owned())
+                });
+            }
+        });
         self.look().await;
         // Clean up after an agent that was killed right after an upgrade.
         self.tidy().await;

@@ -6,13 +6,12 @@ mod record;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use howdah_config::changes::{self, Untried};
 use howdah_config::{Config, Dynamic};
-use howdah_core::cluster::wire;
 use howdah_core::secret::Secret;
 use howdah_core::types::PgState;
-use howdah_member::dcs::{Document, Expect, Freshness, Refusal, Write};
+use howdah_member::dcs::edit;
 use howdah_postgres::Settings;
 use howdah_postgres::files::validate;
 use howdah_postgres::upkeep::application;
@@ -30,8 +29,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Failures are logged from this attempt on, because a rollout has moments without a leader.
 const FIRST_LOGGED_ATTEMPT: u32 = 20;
-/// Members that start together write the configuration at the same moment.
-const MAX_CONFLICTS: usize = 5;
 /// The commit of a password may wait for a standby.
 const PASSWORD_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -135,56 +132,36 @@ impl Variables {
         changed: &[changes::Setting],
         withdrawn: &[Untried],
     ) -> anyhow::Result<Vec<Untried>> {
-        for _ in 0..MAX_CONFLICTS {
-            let cluster = self.store.load(Freshness::Latest).await?;
-            let stored = cluster
-                .config
-                .context("the store has no dynamic configuration")?;
-            let mut data = stored.data.clone();
-            let mut lines: Vec<String> = (withdrawn.iter())
-                .filter_map(|it| it.take_back(&mut data))
-                .collect();
+        let changing = async |_: &_, data: &mut Map<String, Value>| {
+            let stored = data.clone();
+            let mut lines = Vec::from_iter(withdrawn.iter().filter_map(|it| it.take_back(data)));
             let mut untried = self.done.untried.clone();
             untried.retain(|it| !withdrawn.contains(it));
             for setting in changed {
-                Untried::note(&mut untried, setting, &data);
-                lines.extend(setting.apply(&mut data));
+                Untried::note(&mut untried, setting, data);
+                lines.extend(setting.apply(data));
             }
             if lines.is_empty() {
-                return Ok(untried);
+                data.clone_from(&stored);
+            } else {
+                Dynamic::read(data)?;
+                howdah_core::moving::check_change(&stored, data).map_err(anyhow::Error::msg)?;
             }
-            Dynamic::read(&data)?;
-            howdah_core::moving::check_change(&stored.data, &data).map_err(anyhow::Error::msg)?;
-            match self
-                .store
-                .put(
-                    Document::Config,
-                    &wire::config_text(&data),
-                    Expect::At(stored.revision),
-                )
-                .await
+            Ok((stored, lines.join(", "), untried))
+        };
+        let (stored, lines, untried) = edit(&*self.store, changing).await?;
+        if !lines.is_empty() {
+            tracing::info!("applied changed variables to the cluster: {lines}");
+            if changed
+                .iter()
+                .any(|it| it.overrules(&self.previous, &stored))
             {
-                Write::Done(_) => {
-                    tracing::info!(
-                        "applied changed variables to the cluster: {}",
-                        lines.join(", ")
-                    );
-                    if changed
-                        .iter()
-                        .any(|it| it.overrules(&self.previous, &stored.data))
-                    {
-                        tracing::warn!(
-                            "these variables have replaced values from `edit-config` or another member; if they are out of date, correct them and restart this member"
-                        );
-                    }
-                    return Ok(untried);
-                }
-                Write::Refused(Refusal::Precondition) => {}
-                Write::Refused(Refusal::Rejected(why)) => bail!("the store refuses them: {why}"),
-                Write::Unknown(error) => return Err(error.into()),
+                tracing::warn!(
+                    "these variables have replaced values from `edit-config` or another member; if they are out of date, correct them and restart this member"
+                );
             }
         }
-        bail!("others keep changing the dynamic configuration")
+        Ok(untried)
     }
 
     /// The role and its new password, if only the password has changed.
@@ -241,7 +218,7 @@ impl Variables {
     }
 
     /// Applies what is left, and keeps the record in the data directory. Runs until the agent ends.
-    pub(in crate::host) async fn keep(mut self, context: Context) {
+    pub(in crate::host) async fn keep(&mut self, context: &Context) {
         let mut view = context.view.clone();
         let has_configuration = |it: &Arc<NodeView>| {
             it.snapshot
@@ -270,7 +247,7 @@ impl Variables {
             }
         }
         let mut is_compared = until_done("PATRONI_APPLICATION_PASSWORD", async || {
-            self.apply_password(&context).await
+            self.apply_password(context).await
         })
         .await;
         self.done.login.clone_from(&self.current.login);

@@ -447,6 +447,8 @@ pub enum Fault {
     Unreachable,
     /// Requests arrive but the answers are lost. Reads fail, and writes happen but report an unknown outcome.
     AnswersLost,
+    /// The store answers, and rejects every write.
+    ReadOnly,
 }
 
 type Clock = Arc<dyn Fn() -> Moment + Send + Sync>;
@@ -553,6 +555,9 @@ impl MemoryDcs {
         &self,
         action: impl FnOnce(&mut MemoryState, Moment, &mut MemoryNode) -> Write<T>,
     ) -> Write<T> {
+        if *lock(&self.fault) == Fault::ReadOnly {
+            return Write::Refused(Refusal::Rejected("read-only".to_owned()));
+        }
         self.request(action).unwrap_or_else(Write::Unknown)
     }
 }

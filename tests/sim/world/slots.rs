@@ -52,15 +52,13 @@ impl World {
             return Vec::new();
         };
         let is_leader = agent.lead.is_held();
-        let proven = is_leader || howdah_core::ha::shares_history(obs, &agent.memory, cluster);
-        let mine = proven.then(|| Timeline(n.pg.timeline()));
+        let timeline = Some(Timeline(n.pg.timeline()));
+        let slots::Trusted {
+            leader,
+            timeline: mine,
+            published,
+        } = slots::trusted((obs, &agent.memory), cluster, is_leader, timeline, None);
         let members = members(cluster, mine);
-        let leader = cluster.leader.as_ref().map(|leader| &leader.name);
-        let (status, member) = (&cluster.status, cluster.leader_member());
-        let published = match is_leader {
-            true => status.slots.clone(),
-            false => slots::applicable(&status.slots, status.waypoint.as_ref(), mine, member),
-        };
         let own_slot = n.name.slot_name();
         let inputs = SlotInputs {
             me: &n.name,

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use howdah_core::timestamps::PgTimestamp;
 use howdah_core::types::PgState;
+use howdah_member::task::{MemberView as _, Next, Task, update_report};
 use howdah_postgres::Settings;
 use howdah_postgres::upkeep::collations::{self, StaleObjects};
 use howdah_view::documents::Explain;
@@ -17,7 +19,7 @@ use tokio::task::spawn_blocking;
 
 use crate::host::tasks::Context;
 
-/// The interval between checks while there are stale collations, or after a check has failed.
+/// The interval between checks while there are stale collations.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The interval between checks while the leader waits for the other members.
@@ -35,60 +37,42 @@ fn life(view: &NodeView) -> Option<ServerRun> {
     Some((server.postmaster_start_time, server.is_writable()))
 }
 
-pub(super) async fn watch(
-    mut context: Context,
+pub(super) fn start(
+    context: &Context,
     report: watch::Sender<Arc<Report>>,
     worker: mpsc::Sender<UpgradeRequest>,
 ) {
-    let mut looked: Option<ServerRun> = None;
-    let mut known: Vec<String> = Vec::new();
-    let mut pause = CHECK_INTERVAL;
-    loop {
-        let is_other = |view: &Arc<NodeView>| life(view).is_some_and(|it| looked != Some(it));
-        if let Ok(Err(_)) = tokio::time::timeout(pause, context.view.wait_for(is_other)).await {
-            return;
-        }
-        let Some(now) = life(&context.view.borrow_and_update()) else {
-            continue;
-        };
-        looked = Some(now);
-        pause = RECHECK_INTERVAL;
-        let present = context.settings();
-        let found = match collations::find_stale(&present).await {
-            Ok(found) => found,
-            Err(error) => {
-                tracing::debug!("cannot check the collation versions: {error}");
-                continue;
-            }
-        };
-        let (_, takes_writes) = now;
-        if takes_writes && let Err(error) = collations::refresh_unused(&present, &found).await {
+    // A status query that fails is no new run of the server.
+    let last = std::cell::Cell::new(None);
+    let condition = move |view: &NodeView| {
+        last.set(life(view).or(last.get()));
+        last.get().filter(|_| view.state == PgState::Running)
+    };
+    context.start(Task::COLLATIONS, condition, async move |context| {
+        let (settings, takes_writes) = (context.settings(), context.view.borrow().is_writable());
+        let found = collations::find_stale(&settings)
+            .await
+            .context("cannot check the collation versions")?;
+        if takes_writes && let Err(error) = collations::refresh_unused(&settings, &found).await {
             tracing::warn!("cannot refresh the collation version: {error}");
         }
         let sentences: Vec<String> = found.iter().map(sentence).collect();
-        for line in sentences.iter().filter(|line| !known.contains(line)) {
+        for line in sentences
+            .iter()
+            .filter(|it| !report.borrow().collations.contains(it))
+        {
             tracing::warn!("{line}");
         }
-        report.send_modify(|report| {
-            if report.collations != sentences {
-                Arc::make_mut(report).collations.clone_from(&sentences);
+        update_report(&report, |it| it.collations.clone_from(&sentences));
+        if found.is_empty() {
+            return Ok(Next::After(CHECK_INTERVAL));
+        }
+        let is_possible =
+            move || !collations::were_left(&settings, &found) && has_room(&settings, &found);
+        if takes_writes && spawn_blocking(is_possible).await? {
+            if !suits_every_member(context, &sentences).await {
+                return Ok(Next::After(MEMBERS_INTERVAL));
             }
-        });
-        if sentences.is_empty() {
-            pause = CHECK_INTERVAL;
-        }
-        known = sentences;
-        if !takes_writes || found.is_empty() {
-            continue;
-        }
-        let (settings, stale) = (present.clone(), found.clone());
-        let is_possible = spawn_blocking(move || {
-            !collations::were_left(&settings, &stale) && has_room(&settings, &stale)
-        });
-        if !is_possible.await.unwrap_or(false) {
-            continue;
-        }
-        if suits_every_member(&context, &known).await {
             let (done, end) = oneshot::channel();
             if worker
                 .send(UpgradeRequest::RebuildUnasked(done))
@@ -97,10 +81,9 @@ pub(super) async fn watch(
             {
                 let _ = end.await;
             }
-        } else {
-            pause = MEMBERS_INTERVAL;
         }
-    }
+        Ok(Next::After(RECHECK_INTERVAL))
+    });
 }
 
 /// A rebuild needs room for the new index, for its sort and for its WAL. It blocks.

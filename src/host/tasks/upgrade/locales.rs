@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah_core::types::PgState;
+use howdah_member::task::{Next, Task};
 use howdah_postgres::upkeep::collations;
-use howdah_support::clock;
+use howdah_view::node::NodeView;
 use howdah_view::upgrade::Report;
 use tokio::sync::watch;
 
@@ -13,19 +14,11 @@ use crate::host::tasks::{Context, update_report};
 
 /// The time after which a new database is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-pub(super) async fn watch(mut context: Context, report: watch::Sender<Arc<Report>>) {
-    while context
-        .view
-        .wait_for(|it| it.state == PgState::Running)
-        .await
-        .is_ok()
-    {
-        let Ok(lacking) = collations::lacking_locale(&context.settings()).await else {
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
-        };
+pub(super) fn start(context: &Context, report: watch::Sender<Arc<Report>>) {
+    let condition = |view: &NodeView| (view.state == PgState::Running).then_some(());
+    context.start(Task::LOCALES, condition, async move |context| {
+        let lacking = collations::lacking_locale(&context.settings()).await?;
         let found = lacking.map_or(Ok(()), |(database, locale)| {
             Err(format!("its system lacks the locale {locale}, so nobody can open the database {database} there"))
         });
@@ -37,6 +30,6 @@ pub(super) async fn watch(mut context: Context, report: watch::Sender<Arc<Report
             );
         }
         update_report(&report, |it| it.locales = Some(found));
-        tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)).await;
-    }
+        Ok(Next::After(CHECK_INTERVAL))
+    });
 }

@@ -282,14 +282,7 @@ fn host(authority: &str) -> Option<String> {
 
 /// Compares in constant time: a wrong first byte takes as long as a wrong last one.
 pub(crate) fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
-    if a.len() != b.len() {
-        return false;
-    }
-    std::hint::black_box(
-        a.iter()
-            .zip(b)
-            .fold(0, |difference, (x, y)| difference | (x ^ y)),
-    ) == 0
+    subtle::ConstantTimeEq::ct_eq(a, b).into()
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use howdah_core::cluster::{Cluster, lag, wire};
-use howdah_core::percent;
 use howdah_core::types::{Lsn, MemberName, Moment, PgState, Role};
 use howdah_view::node::{NodeView, SynchronousMode, Xlog};
 use howdah_view::routers::counters::RouterCounters;
@@ -19,17 +18,12 @@ impl Query {
     /// Decodes `a=1&b=2`, with `+` and `%xx`.
     #[must_use]
     pub(crate) fn parse(text: Option<&str>) -> Query {
-        let Some(text) = text else {
-            return Query::default();
-        };
-        let mut pairs: Vec<(String, String)> = Vec::new();
-        for pair in text.split('&') {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if !name.is_empty() && !value.is_empty() {
-                pairs.push((percent::query_decoded(name), percent::query_decoded(value)));
-            }
-        }
-        Query(pairs)
+        let pairs = form_urlencoded::parse(text.unwrap_or_default().as_bytes()).into_owned();
+        Query(
+            pairs
+                .filter(|(name, value)| !name.is_empty() && !value.is_empty())
+                .collect(),
+        )
     }
 
     /// The first value.

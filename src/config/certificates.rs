@@ -28,7 +28,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use sha2::{Digest as _, Sha256};
 
-use crate::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
+use crate::cluster_secret::{ClusterSecret, KeyUse};
 use crate::production::{OwnCertificate, TlsFile};
 use crate::{Config, Production};
 
@@ -101,7 +101,7 @@ impl Authority {
         let digest = Sha256::digest(&public);
         let key = AuthorityKey { private, public };
         // Verifiers look an authority up by its name, and there are two during a rotation.
-        let id = hexadecimal(&digest[..4]);
+        let id = hex::encode(&digest[..4]);
         let mut wanted = CertificateParams::default();
         wanted.distinguished_name = named(&format!("Howdah cluster {id}"));
         // The default serial number is taken. Earlier releases have given it to certificates with this name and key, and with other signatures.
@@ -256,7 +256,7 @@ fn provide_at(production: &Production, now: Duration) -> anyhow::Result<Generati
         let digest = Sha256::new()
             .chain_update(&own.identity)
             .chain_update(&own.authorities);
-        generation = format!("{generation} {}", hexadecimal(&digest.finalize()));
+        generation = format!("{generation} {}", hex::encode(digest.finalize()));
     }
     let directory = &production.directory;
     private_directory::create(directory)

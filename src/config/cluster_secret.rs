@@ -66,7 +66,7 @@ pub enum SecretsError {
 }
 
 fn checksum(text: &[u8]) -> String {
-    hexadecimal(&Sha256::digest(text)[..CHECKSUM_CHARS / 2])
+    hex::encode(&Sha256::digest(text)[..CHECKSUM_CHARS / 2])
 }
 
 fn is_hexadecimal(text: &str) -> bool {
@@ -99,7 +99,7 @@ impl ClusterSecret {
     #[must_use]
     pub fn generate() -> String {
         loop {
-            let random = hexadecimal(&rand::rng().random::<[u8; KEY_BYTES - CHECKSUM_CHARS / 2]>());
+            let random = hex::encode(rand::rng().random::<[u8; KEY_BYTES - CHECKSUM_CHARS / 2]>());
             let text = format!("{random}{}", checksum(random.as_bytes()));
             if text.parse::<ClusterSecret>().is_ok() {
                 return text;
@@ -144,7 +144,7 @@ impl ClusterSecret {
 
     #[must_use]
     pub fn password(&self, key_use: KeyUse) -> Secret {
-        Secret::new(hexadecimal(&self.key(key_use)))
+        Secret::new(hex::encode(self.key(key_use)))
     }
 }
 
@@ -153,10 +153,7 @@ impl FromStr for ClusterSecret {
 
     fn from_str(text: &str) -> Result<Self, WeakSecret> {
         let bytes = if is_hexadecimal(text) {
-            let pairs = (0..text.len()).step_by(2);
-            pairs
-                .map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok())
-                .collect()
+            hex::decode(text).ok()
         } else {
             STANDARD.decode(text).ok()
         };
@@ -174,10 +171,6 @@ impl fmt::Debug for ClusterSecret {
     }
 }
 
-pub fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -186,7 +179,7 @@ mod tests {
     #[test]
     fn keys_are_those_of_the_standard() {
         let bytes: Vec<u8> = (0..32).collect();
-        let secret: ClusterSecret = hexadecimal(&bytes).parse().unwrap();
+        let secret: ClusterSecret = hex::encode(&bytes).parse().unwrap();
         assert_eq!(
             secret.password(KeyUse::Store).expose(),
             "b4b2ee76009d8d9da2793b61ca1241969044d10017248267f32aa5f988939b30"
@@ -220,7 +213,7 @@ mod tests {
             (STANDARD.encode(bytes(64)), 64),
             (STANDARD.encode(bytes(64)), 76),
             (STANDARD.encode(bytes(128)), 64),
-            (hexadecimal(&bytes(32)), 60),
+            (hex::encode(bytes(32)), 60),
         ] {
             let (file, [old, added]) = (
                 wrapped(&old, width),
@@ -245,7 +238,7 @@ mod tests {
             let read = ClusterSecret::read_all(&format!("{old}{}\n", ClusterSecret::generate()));
             assert!(matches!(read, Err(SecretsError::RunTogether)), "{read:?}");
         }
-        let long = ClusterSecret::read_all(&hexadecimal(&bytes)).unwrap();
+        let long = ClusterSecret::read_all(&hex::encode(&bytes)).unwrap();
         assert_eq!(long, [ClusterSecret(bytes)]);
     }
 

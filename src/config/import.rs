@@ -7,7 +7,7 @@ use howdah_core::percent;
 use howdah_core::secret::Secret;
 use sha2::{Digest as _, Sha256};
 
-use super::cluster_secret::{KeyUse, hexadecimal};
+use super::cluster_secret::KeyUse;
 use super::reader::Reader;
 use super::{Config, value};
 
@@ -148,7 +148,7 @@ impl Config {
             .chain_update(format!("move {} {members:?}", self.scope));
         Some(format!(
             "howdah_move_{}",
-            hexadecimal(&digest.finalize()[..4])
+            hex::encode(&digest.finalize()[..4])
         ))
     }
 }

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::cluster_secret::hexadecimal;
 use super::{Config, server_files, value};
 
 /// The key in the dynamic configuration.
@@ -44,7 +43,7 @@ pub struct Inherited(BTreeSet<String>);
 
 fn entry(name: &str, value: &str) -> Option<String> {
     let name = SETTINGS.iter().find(|it| it.eq_ignore_ascii_case(name))?;
-    (!value.is_empty()).then(|| format!("{name}:{}", hexadecimal(&Sha256::digest(value)[..4])))
+    (!value.is_empty()).then(|| format!("{name}:{}", hex::encode(&Sha256::digest(value)[..4])))
 }
 
 impl Inherited {

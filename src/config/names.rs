@@ -66,29 +66,8 @@ fn typo_distance(left: &str, right: &str) -> Option<usize> {
     } else if shorter >= 3 && (left.starts_with(right) || right.starts_with(left)) {
         Some(1)
     } else {
-        Some(edits(left, right)).filter(|edits| *edits <= shorter / 4)
+        Some(strsim::osa_distance(left, right)).filter(|edits| *edits <= shorter / 4)
     }
-}
-
-/// The edit distance between two words, counting insertions, deletions, replacements and swaps of neighbours.
-fn edits(left: &str, right: &str) -> usize {
-    let (left, right) = (left.as_bytes(), right.as_bytes());
-    let mut before: Vec<usize> = Vec::new();
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.iter().enumerate() {
-        let mut next = vec![i + 1];
-        for (j, b) in right.iter().enumerate() {
-            let mut best = (row[j] + usize::from(a != b))
-                .min(row[j + 1] + 1)
-                .min(next[j] + 1);
-            if i > 0 && j > 0 && *a == right[j - 1] && left[i - 1] == *b {
-                best = best.min(before[j - 1] + 1);
-            }
-            next.push(best);
-        }
-        before = std::mem::replace(&mut row, next);
-    }
-    row[right.len()]
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use howdah_core::secret::Secret;
 use ring::hmac;
 use serde_json::Value;
 
-use super::cluster_secret::hexadecimal;
 use super::reader::Reader;
 use super::{HostPort, value};
 
@@ -57,7 +56,7 @@ impl Pooler {
         let derived = |secret: &Secret| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, secret.expose().as_bytes());
             let tag = hmac::sign(&key, b"howdah pooler");
-            Secret::new(hexadecimal(tag.as_ref()))
+            Secret::new(hex::encode(tag.as_ref()))
         };
         (self.password.clone()).or_else(|| replication.map(derived))
     }

@@ -11,7 +11,7 @@ use rustls::pki_types::DnsName;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::cluster_secret::{ClusterSecret, KeyUse, hexadecimal};
+use super::cluster_secret::{ClusterSecret, KeyUse};
 use super::env::{self, Environment};
 use super::reader::Reader;
 use super::store_table::STORE_SECTIONS;
@@ -161,7 +161,7 @@ impl Production {
         }
         inputs.update(format!("{own_host:?} {server_names:?} {own_certificate:?}"));
         let (user, inputs) = (rustix::process::geteuid().as_raw(), inputs.finalize());
-        let directory = format!("/dev/shm/howdah-{user}-{}", hexadecimal(&inputs[..8]));
+        let directory = format!("/dev/shm/howdah-{user}-{}", hex::encode(&inputs[..8]));
         let system_user = environment.variables().remove("USER");
         let has_sample_file =
             has_sample_rules(&reader.layers.local) && reader.layers.variable_of(RULES).is_none();

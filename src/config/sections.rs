@@ -16,7 +16,6 @@ use std::path::PathBuf;
 use howdah_core::secret::Secret;
 use howdah_core::types::MemberName;
 use serde_json::{Map, Value, json};
-use sha2::Digest as _;
 
 use self::postgres::postgres;
 use self::router::router;

@@ -201,24 +201,19 @@ const TIME_UNITS: &[(&str, f64)] = &[
     ("us", 1.0),
 ];
 
+/// The units of the same kind as a base unit such as `8kB`, largest first with their sizes, and the size of that base unit.
+#[must_use]
+pub fn units_of(base_unit: &str) -> Option<(&'static [(&'static str, f64)], f64)> {
+    let (multiplier, base) = base_unit.split_at(base_unit.find(|c: char| !c.is_ascii_digit())?);
+    let multiplier = multiplier.parse().unwrap_or(1.0);
+    [MEMORY_UNITS, TIME_UNITS].into_iter().find_map(|family| {
+        let (_, size) = family.iter().find(|(name, _)| *name == base)?;
+        Some((family, multiplier * size))
+    })
+}
+
 fn convert(number: f64, unit: &str, base_unit: &str) -> Option<f64> {
-    let split = base_unit.find(|c: char| !c.is_ascii_digit())?;
-    let (multiplier, base) = base_unit.split_at(split);
-    let multiplier: f64 = if multiplier.is_empty() {
-        1.0
-    } else {
-        multiplier.parse().ok()?
-    };
-    let family = [MEMORY_UNITS, TIME_UNITS]
-        .into_iter()
-        .find(|family| family.iter().any(|(name, _)| *name == base))?;
-    let size = |wanted: &str| {
-        family
-            .iter()
-            .find(|(name, _)| *name == wanted)
-            .map(|(_, size)| *size)
-    };
-    let base_size = size(base)? * multiplier;
+    let (family, base_size) = units_of(base_unit)?;
     let position = family.iter().position(|(name, _)| *name == unit)?;
     let mut converted = number * family[position].1 / base_size;
     // PostgreSQL rounds a fraction such as 30.1GB to a multiple of the next smaller unit.

@@ -429,7 +429,6 @@ fn float(text: &str) -> Option<Value> {
 pub fn emit(value: &Value) -> String {
     let writer = Writer {
         sorts_keys: false,
-        key: emit_text,
         scalar: |value, _| emit_scalar(value),
     };
     writer.document(value)
@@ -438,7 +437,6 @@ pub fn emit(value: &Value) -> String {
 /// Writes block style. Lists start at their key's column, as PyYAML writes them.
 pub struct Writer {
     pub sorts_keys: bool,
-    pub key: fn(&str) -> String,
     /// Writes a scalar or an empty collection, within a block of this indentation.
     pub scalar: fn(&Value, usize) -> String,
 }
@@ -466,8 +464,8 @@ impl Writer {
                         indent
                     };
                     match self.block(value, inner) {
-                        Some(block) => format!("{}:\n{:inner$}{block}", (self.key)(key), ""),
-                        None => format!("{}: {}", (self.key)(key), scalar(value)),
+                        Some(block) => format!("{}:\n{:inner$}{block}", emit_text(key, false), ""),
+                        None => format!("{}: {}", emit_text(key, false), scalar(value)),
                     }
                 });
                 entries.collect()
@@ -484,7 +482,7 @@ impl Writer {
 
 fn emit_scalar(value: &Value) -> String {
     match value {
-        Value::String(text) => emit_text(text),
+        Value::String(text) => emit_text(text, false),
         // A float keeps its point, or it would come back as text or as an integer.
         Value::Number(number) if number.is_f64() && !number.to_string().contains('.') => {
             format!("!!float '{number}'")
@@ -494,41 +492,66 @@ fn emit_scalar(value: &Value) -> String {
     }
 }
 
-/// Writes a text without quotes if it would be parsed back unchanged, and in quotes otherwise.
-fn emit_text(text: &str) -> String {
+/// Writes a string unquoted if it would be read back as the same string, and quoted otherwise. `in_flow` is for one within brackets or braces.
+#[must_use]
+pub fn emit_text(string: &str, in_flow: bool) -> String {
     let is_special = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}');
-    let control = text.chars().any(is_special);
-    let safe_start = text.starts_with(|c: char| c.is_alphanumeric() || "/._".contains(c));
-    let plain = !control
-        && safe_start
-        && !text.ends_with([' ', ':'])
-        && !text.contains(": ")
-        && !text.contains(" #")
-        && plain(text) == Value::String(text.to_owned())
-        && !text.starts_with("...")
-        && !looks_like_date(text);
-    if plain {
-        text.to_owned()
-    } else if control {
-        // JSON's quoting is valid in a double-quoted scalar, but leaves some characters as they are that YAML does not take.
-        let escape = |c: char| match is_special(c) {
-            true => format!("\\u{:04x}", u32::from(c)),
-            false => c.to_string(),
-        };
-        Value::String(text.to_owned())
-            .to_string()
-            .chars()
-            .map(escape)
-            .collect()
+    if string.chars().any(is_special) {
+        let mut out = String::from("\"");
+        for c in string.chars() {
+            match c {
+                '"' => out.push_str("\\\""),
+                '\\' => out.push_str("\\\\"),
+                '\n' => out.push_str("\\n"),
+                '\t' => out.push_str("\\t"),
+                '\r' => out.push_str("\\r"),
+                c if c.is_control() => out.push_str(&format!("\\x{:02X}", u32::from(c))),
+                c if is_special(c) => out.push_str(&format!("\\u{:04X}", u32::from(c))),
+                c => out.push(c),
+            }
+        }
+        out.push('"');
+        return out;
+    }
+    if is_plain(string, in_flow) {
+        string.to_owned()
     } else {
-        format!("'{}'", text.replace('\'', "''"))
+        format!("'{}'", string.replace('\'', "''"))
     }
 }
 
-/// Whether other YAML 1.1 readers could take the text for a timestamp.
-fn looks_like_date(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    bytes.len() >= 8 && bytes[..4].iter().all(u8::is_ascii_digit) && bytes[4] == b'-'
+fn is_plain(string: &str, in_flow: bool) -> bool {
+    let Some(first) = string.chars().next() else {
+        return false;
+    };
+    let indicator = "!&*%@`'\"#|>,[]{}".contains(first)
+        || ("-?:".contains(first)
+            && string[1..]
+                .chars()
+                .next()
+                .is_none_or(|c| c == ' ' || (in_flow && ",[]{}".contains(c))));
+    !indicator
+        && !string.starts_with(' ')
+        && !string.ends_with([' ', ':'])
+        && !string.contains(": ")
+        && !string.contains(" #")
+        && !string.starts_with("---")
+        && !string.starts_with("...")
+        && !(in_flow && string.contains([',', '[', ']', '{', '}', '?']))
+        && !reads_as_other_type(string)
+}
+
+/// Whether a reader of YAML 1.1 would take the unquoted string for something else. Others know types that [`plain`] leaves as text.
+fn reads_as_other_type(string: &str) -> bool {
+    let unsigned = signed(string).1;
+    let year = string.split_once('-').map(|(year, _)| year);
+    let is_date = string.len() >= 8
+        && year.is_some_and(|year| year.len() == 4 && year.parse::<u16>().is_ok())
+        && (string.chars()).all(|c| c.is_ascii_digit() || "-:.+TtZ ".contains(c));
+    !plain(string).is_string()
+        || ["<<", "=", ".inf", ".nan"].contains(&unsigned.to_lowercase().as_str())
+        || unsigned.bytes().all(|byte| byte.is_ascii_digit())
+        || is_date
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use howdah_config::backup::MOVE_STANZA_INFIX;
 use howdah_core::cluster::Cluster;
@@ -521,8 +522,8 @@ fn row(made: &document::Backup, version: Option<&str>) -> Vec<Value> {
         made.label.as_str().into(),
         made.kind.as_str().into(),
         time(&made.ended).into(),
-        size(made.size).into(),
-        size(made.stored).into(),
+        ByteSize(made.size).to_string().into(),
+        ByteSize(made.stored).to_string().into(),
         Vec::from_iter(notes.into_iter().flatten())
             .join(", ")
             .into(),
@@ -538,17 +539,6 @@ pub(super) fn time(text: &str) -> String {
             .to_string(),
         Err(_) => text.to_owned(),
     }
-}
-
-fn size(bytes: u64) -> String {
-    let mut size = bytes as f64;
-    let mut unit = 0;
-    while size >= 1024.0 && unit < 4 {
-        size /= 1024.0;
-        unit += 1;
-    }
-    let digits = usize::from(unit > 0 && size < 10.0);
-    format!("{size:.digits$} {}", ["B", "kB", "MB", "GB", "TB"][unit])
 }
 
 fn periods(ranges: &[Range]) -> String {
@@ -625,7 +615,7 @@ mod tests {
         );
         assert_eq!(
             row(answer.newest().unwrap(), None),
-            ["F", "full", "b", "2.0 kB", "1 B", "has damaged pages"]
+            ["F", "full", "b", "2.0 KiB", "1 B", "has damaged pages"]
         );
         let status =
             json!({"state": "running", "xlog": {"location": 1}, "patroni": {"version": "4.1.0"}});
@@ -633,18 +623,5 @@ mod tests {
             serde_json::from_value(status).ok(),
             Some(Backups::default())
         );
-    }
-
-    #[test]
-    fn sizes_are_short() {
-        for (bytes, text) in [
-            (0_u64, "0 B"),
-            (1023, "1023 B"),
-            (22_992_367, "22 MB"),
-            (3_057_028, "2.9 MB"),
-            (5 << 50, "5120 TB"),
-        ] {
-            assert_eq!(size(bytes), text);
-        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use howdah_config::Config;
 use howdah_config::import::Address;
@@ -237,7 +238,7 @@ impl Session<'_> {
             .line(&format!("\n{} {conclusion}", title(best)))?;
         let databases = inventory.databases(best).into_iter();
         let databases: Vec<String> = databases
-            .map(|it| format!("{} ({} MB)", it.name, it.bytes >> 20))
+            .map(|it| format!("{} ({})", it.name, ByteSize(it.bytes)))
             .collect();
         let parameters: Vec<String> = inventory
             .parameters(best)

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use howdah_support::json_text;
 use howdah_support::printable::on_terminal;
 use serde_json::{Map, Value};
+use unicode_width::UnicodeWidthStr;
 
 use super::yaml;
 
@@ -121,13 +122,13 @@ pub(super) fn boxed(
     let title = title.map(cell);
     let mut widths: Vec<usize> = columns
         .iter()
-        .map(|column| display_width(&column.heading))
+        .map(|column| column.heading.width())
         .collect();
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = cell
                 .split('\n')
-                .map(display_width)
+                .map(UnicodeWidthStr::width)
                 .max()
                 .unwrap_or(0)
                 .max(*width);
@@ -141,7 +142,7 @@ pub(super) fn boxed(
         None => rule.clone(),
         Some(title) => {
             let title: String = title.chars().take(rule.len() - 2).collect();
-            let rest: String = rule.chars().skip(1 + display_width(&title)).collect();
+            let rest: String = rule.chars().skip(1 + title.width()).collect();
             format!("+{title}{rest}")
         }
     };
@@ -170,7 +171,7 @@ pub(super) fn fit(columns: &[Column], rows: &mut [Vec<Value>], width: usize) {
     const MIN_WIDTH: usize = 20;
     let widest = |at: usize| {
         rows.iter()
-            .map(|row| display_width(&plain(&row[at])))
+            .map(|row| plain(&row[at]).width())
             .fold(columns[at].heading.len(), usize::max)
     };
     let widths: Vec<usize> = (0..columns.len()).map(widest).collect();
@@ -185,7 +186,7 @@ pub(super) fn fit(columns: &[Column], rows: &mut [Vec<Value>], width: usize) {
 
 /// Breaks lines between clauses, or within a clause that is too long for a line.
 fn wrapped(text: &str, limit: usize) -> String {
-    let fits = |text: &str| display_width(text.trim_end()) <= limit;
+    let fits = |text: &str| text.trim_end().width() <= limit;
     let mut pieces = vec![text];
     for separator in ["; ", ": ", ", ", " "] {
         let split = |piece| {
@@ -235,7 +236,7 @@ fn push_row(
         out.push('|');
         for ((column, width), cell) in columns.iter().zip(widths).zip(row) {
             let text = cell.split('\n').nth(number).unwrap_or("");
-            let pad = " ".repeat(width - display_width(text));
+            let pad = " ".repeat(width - text.width());
             let (before, after) = if column.right {
                 (pad.as_str(), "")
             } else {
@@ -250,22 +251,4 @@ fn push_row(
         }
         out.push('\n');
     }
-}
-
-/// Returns the width of a text in terminal columns. Wide East Asian characters take two, and combining marks none.
-fn display_width(text: &str) -> usize {
-    let width = |c: char| match u32::from(c) {
-        0x0300..=0x036f | 0x200b..=0x200f | 0xfe00..=0xfe0f => 0,
-        0x1100..=0x115f
-        | 0x2e80..=0xa4cf
-        | 0xac00..=0xd7a3
-        | 0xf900..=0xfaff
-        | 0xfe30..=0xfe6f
-        | 0xff00..=0xff60
-        | 0xffe0..=0xffe6
-        | 0x1f300..=0x1f64f
-        | 0x20000..=0x3fffd => 2,
-        _ => 1,
-    };
-    text.chars().map(width).sum()
 }

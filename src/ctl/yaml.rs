@@ -1,13 +1,12 @@
 //! Writes YAML as Patroni's tools do: block style, sorted keys, lists not indented below their key, and Unicode unescaped.
 
-use howdah_config::yaml::Writer;
+use howdah_config::yaml::{Writer, emit_text as text};
 use serde_json::{Map, Value};
 
 /// A whole document, with a final newline.
 pub(super) fn document(value: &Value) -> String {
     let writer = Writer {
         sorts_keys: true,
-        key: |key| text(key, false),
         scalar: block_scalar,
     };
     writer.document(value)
@@ -82,101 +81,6 @@ fn scalar(value: &Value, in_flow: bool) -> String {
         Value::String(string) => text(string, in_flow),
         other => other.to_string(),
     }
-}
-
-/// Writes a string unquoted if it would be read back as the same string, and quoted otherwise.
-fn text(string: &str, in_flow: bool) -> String {
-    if string.chars().any(|c| c.is_control()) {
-        let mut out = String::from("\"");
-        for c in string.chars() {
-            match c {
-                '"' => out.push_str("\\\""),
-                '\\' => out.push_str("\\\\"),
-                '\n' => out.push_str("\\n"),
-                '\t' => out.push_str("\\t"),
-                '\r' => out.push_str("\\r"),
-                c if c.is_control() => out.push_str(&format!("\\x{:02X}", u32::from(c))),
-                c => out.push(c),
-            }
-        }
-        out.push('"');
-        return out;
-    }
-    if is_plain(string, in_flow) {
-        string.to_owned()
-    } else {
-        format!("'{}'", string.replace('\'', "''"))
-    }
-}
-
-fn is_plain(string: &str, in_flow: bool) -> bool {
-    let Some(first) = string.chars().next() else {
-        return false;
-    };
-    let indicator = "!&*%@`'\"#|>,[]{}".contains(first)
-        || ("-?:".contains(first)
-            && string[1..]
-                .chars()
-                .next()
-                .is_none_or(|c| c == ' ' || (in_flow && ",[]{}".contains(c))));
-    !indicator
-        && !string.starts_with(' ')
-        && !string.ends_with([' ', ':'])
-        && !string.contains(": ")
-        && !string.contains(" #")
-        && !string.starts_with("---")
-        && !string.starts_with("...")
-        && !(in_flow && string.contains([',', '[', ']', '{', '}', '?']))
-        && !reads_as_other_type(string)
-}
-
-/// Whether YAML would read the unquoted string as null, a boolean, a number or a date.
-fn reads_as_other_type(string: &str) -> bool {
-    let lower = string.to_lowercase();
-    if [
-        "null", "~", "true", "false", "yes", "no", "on", "off", "<<", "=",
-    ]
-    .contains(&lower.as_str())
-    {
-        return true;
-    }
-    let body = string.strip_prefix(['+', '-']).unwrap_or(string);
-    if [".inf", ".nan"].contains(&body.to_lowercase().as_str()) {
-        return true;
-    }
-    let digits =
-        |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'_');
-    let integer = body.starts_with(|c: char| c.is_ascii_digit())
-        && (digits(body)
-            || body.strip_prefix("0x").is_some_and(|hex| {
-                !hex.is_empty() && hex.bytes().all(|b| b.is_ascii_hexdigit() || b == b'_')
-            })
-            || body.strip_prefix("0b").is_some_and(|bits| {
-                !bits.is_empty() && bits.bytes().all(|b| matches!(b, b'0' | b'1' | b'_'))
-            }));
-    // Base 60, as YAML 1.1 has it: 12:30 and 1:02:03.5.
-    let sexagesimal = body.contains(':')
-        && body.split(':').enumerate().all(|(number, part)| {
-            let part = part.split_once('.').map_or(part, |(whole, _)| whole);
-            digits(part)
-                && (number == 0 || (part.len() <= 2 && part.parse::<u32>().is_ok_and(|n| n < 60)))
-        });
-    let float = body.starts_with(|c: char| c.is_ascii_digit() || c == '.')
-        && body.contains('.')
-        && body.bytes().any(|b| b.is_ascii_digit())
-        && body.split_once('.').is_some_and(|(whole, rest)| {
-            let (fraction, exponent) = rest
-                .split_once(['e', 'E'])
-                .map_or((rest, None), |(fraction, exponent)| {
-                    (fraction, Some(exponent))
-                });
-            (whole.is_empty() || digits(whole))
-                && (fraction.is_empty() || digits(fraction))
-                && exponent
-                    .is_none_or(|exponent| exponent.strip_prefix(['+', '-']).is_some_and(digits))
-        });
-    let date = howdah_core::timestamps::parse(string).is_some();
-    integer || sexagesimal || float || date
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use howdah_support::killed;
+use howdah_support::signals;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Identifies one process despite pid reuse, by its pid and its start time (field 22 of /proc/PID/stat).
@@ -51,7 +51,7 @@ impl ProcessId {
     #[must_use]
     pub fn is_alive(self) -> bool {
         let stat = Stat::read(self.pid).filter(|stat| stat.runs() && stat.start == self.start);
-        stat.is_some_and(|stat| stat.state != 'D' || !killed::is_pending(self.pid))
+        stat.is_some_and(|stat| stat.state != 'D' || !signals::is_killed(self.pid))
     }
 
     /// Sends a signal if the process still runs. Returns `false` if it does not, or may not be signalled.

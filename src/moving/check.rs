@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use bytesize::ByteSize;
 use howdah_core::moving::Route;
 use howdah_core::types::PgVersion;
 use howdah_postgres::Settings;
@@ -467,8 +468,8 @@ impl SourceInventory {
             .find_map(|it| rustix::fs::statvfs(it).ok());
         let free = volume.map(|it| it.f_bavail.saturating_mul(it.f_frsize));
         if let Some(free) = free.filter(|free| *free < needed) {
-            let (needed, free) = (needed >> 20, free >> 20);
-            self.note(ALL_WAYS, format!("the databases take {needed} MB at the source, and only {free} MB are free here; use a larger volume"));
+            let (needed, free) = (ByteSize(needed), ByteSize(free));
+            self.note(ALL_WAYS, format!("the databases take {needed} at the source, and only {free} are free here; use a larger volume"));
         }
     }
 }

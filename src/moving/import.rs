@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use bytesize::ByteSize;
 use howdah_config::import::Import;
 use howdah_core::moving::Route;
 use howdah_core::types::PgVersion;
@@ -90,9 +91,9 @@ impl NewCluster<'_> {
             "is not copied"
         };
         tracing::info!(
-            "importing {} databases with {} MB from {}; what is written there from now on {later}",
+            "importing {} databases with {} from {}; what is written there from now on {later}",
             databases.len(),
-            bytes >> 20,
+            ByteSize(bytes),
             import.from
         );
         let mut findings = Findings {
@@ -209,12 +210,11 @@ impl NewCluster<'_> {
             let dump = dumps.join(number.to_string());
             let copied = async {
                 if let Some((source, name)) = moving {
-                    let megabytes =
-                        |all: &[Database]| all.iter().map(|it| it.bytes).sum::<u64>() >> 20;
+                    let size = |all: &[Database]| ByteSize(all.iter().map(|it| it.bytes).sum());
                     let progress = format!(
-                        "{activity}, with {} of {} MB done",
-                        megabytes(&databases[..number]),
-                        megabytes(&databases)
+                        "{activity}, with {} of {} done",
+                        size(&databases[..number]),
+                        size(&databases)
                     );
                     self.report_move(|report| {
                         report.activity = Some(format!(

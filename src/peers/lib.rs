@@ -15,6 +15,7 @@ pub mod tls;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use howdah_config::{BasicAuth, Config};
 use howdah_core::cluster::{ApiKey, wire};
 use howdah_core::ha::observation::{Peer, PeerAnswer, Received};
@@ -23,16 +24,15 @@ use howdah_core::types::{Lsn, MemberName, PgState, SystemId, Timeline};
 use howdah_member::peers::{FailsafePing, FailsafeRelease};
 use howdah_support::clock;
 use howdah_support::dial::{self, Unresolved};
-use howdah_support::url::split_authority;
+use howdah_support::http::{self, Connection, Stream};
+use howdah_support::url::{authority_of, split_authority};
 use howdah_tls::pem::Fingerprint;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, Request};
-use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
 use serde_json::{Map, Value};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
@@ -380,10 +380,16 @@ impl Client {
     }
 
     /// Sends a request to the scheme and authority of `url`. Only its host and user agent headers are changed.
-    ///
-    /// # Errors
-    /// Fails if there is no complete answer within `timeout`.
-    pub async fn request(
+    pub fn request<'a>(
+        &'a self,
+        url: &'a str,
+        request: Request<Full<Bytes>>,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Answer, CallError>> {
+        Box::pin(self.request_in_time(url, request, timeout))
+    }
+
+    async fn request_in_time(
         &self,
         url: &str,
         request: Request<Full<Bytes>>,
@@ -414,21 +420,23 @@ impl Client {
         sent: &mut bool,
     ) -> Result<Answer, String> {
         address(target, &mut request)?;
-        if !self.keeps_connections {
-            return send(self.connect(target).await?, request, sent).await;
-        }
         let to = (target.tls, target.authority.clone());
-        if let Some(mut connection) = self.kept.take(&to) {
+        if self.keeps_connections
+            && let Some(mut connection) = self.kept.take(&to)
+            && connection.is_reusable().await
+        {
             *sent = true;
-            if let Ok(answer) = connection.send(request.clone()).await {
+            if let Ok(answer) = send(&mut connection, request.clone()).await {
                 self.kept.keep(to, connection);
                 return Ok(answer);
             }
         }
-        let mut connection = kept::Connection::new(self.connect(target).await?).await?;
+        let mut connection = Connection::new(self.connect(target).await?).await?;
         *sent = true;
-        let answer = connection.send(request).await?;
-        self.kept.keep(to, connection);
+        let answer = send(&mut connection, request).await?;
+        if self.keeps_connections {
+            self.kept.keep(to, connection);
+        }
         Ok(answer)
     }
 
@@ -649,46 +657,20 @@ fn address(target: &Target, request: &mut Request<Full<Bytes>>) -> Result<(), St
     Ok(())
 }
 
-/// A connection, encrypted or not.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
 async fn send(
-    stream: Box<dyn Stream>,
+    connection: &mut Connection,
     request: Request<Full<Bytes>>,
-    sent: &mut bool,
 ) -> Result<Answer, String> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+    let (head, body) = connection
+        .send(request)
         .await
-        .map_err(|error| error.to_string())?;
-    let exchange = async { receive(sender.send_request(request).await).await };
-    *sent = true;
-    let mut exchange = std::pin::pin!(exchange);
-    let mut connection = std::pin::pin!(connection);
-    // The connection is driven here rather than in a task of its own, so that dropping the call drops everything.
-    tokio::select! {
-        answer = &mut exchange => answer,
-        ended = &mut connection => match ended {
-            // The peer has closed after its answer: the body may still be in our buffers.
-            Ok(()) => exchange.await,
-            Err(error) => Err(error.to_string()),
-        },
-    }
-}
-
-async fn receive(
-    response: hyper::Result<hyper::Response<hyper::body::Incoming>>,
-) -> Result<Answer, String> {
-    let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
-    let body = Limited::new(body, MAX_RESPONSE_BYTES)
-        .collect()
-        .await
-        .map_err(|error| error.to_string())?;
+        .map_err(|it| it.reason)?
+        .into_parts();
+    let body = http::read(body, MAX_RESPONSE_BYTES).await?;
     Ok(Answer {
         status: head.status.as_u16(),
         headers: head.headers,
-        body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        body: String::from_utf8_lossy(&body).into_owned(),
     })
 }
 
@@ -775,13 +757,13 @@ struct Target {
 
 impl Target {
     fn parse(url: &str) -> Option<Target> {
-        let (scheme, rest) = url.split_once("://")?;
+        let (scheme, _) = url.split_once("://")?;
         let tls = match scheme.to_ascii_lowercase().as_str() {
             "http" => false,
             "https" => true,
             _ => return None,
         };
-        let authority = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?;
+        let authority = authority_of(url)?;
         let (host, port) = split_authority(authority)?;
         let default = if tls { 443 } else { 80 };
         Some(Target {

@@ -8,6 +8,7 @@ use std::future::pending;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use bytesize::ByteSize;
 use howdah_core::ha::observation::ControlState;
 use howdah_core::types::{PgVersion, SystemId};
 
@@ -244,6 +245,6 @@ fn begin_second_copy(replacement: Replacement, data_dir: &Path) -> Result<()> {
     if let Err(error) = replacement.clear(data_dir) {
         tracing::warn!("{error}");
     }
-    let (needed, free) = (needed >> 20, free >> 20);
-    bail!("a second copy needs {needed} MB, and {free} MB are free")
+    let (needed, free) = (ByteSize(needed), ByteSize(free));
+    bail!("a second copy needs {needed}, and {free} are free")
 }

@@ -26,7 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah_core::types::Moment;
-use howdah_support::{clock, killed};
+use howdah_support::{clock, signals};
+use procfs::FromRead as _;
+use procfs::process::Stat;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::OwnedFd;
 use rustix::process::{
@@ -71,12 +73,12 @@ impl Process {
             Err(error) => return Err(error.into()),
         };
         // Read after the pidfd was opened: as long as the process lives, this is its own start time.
-        let Some(stat) = Stat::read(pid.as_raw_nonzero().get()) else {
+        let Some(stat) = stat_of(pid.as_raw_nonzero().get()) else {
             return Ok(None);
         };
         let process = Process {
             pid,
-            started: stat.started,
+            started: stat.starttime,
             pidfd: Arc::new(pidfd),
             collect: false,
         };
@@ -162,7 +164,7 @@ impl Process {
     pub fn is_dead_or_killed(&self) -> bool {
         // Call is_alive first, because it reaps a child that has ended. PostgreSQL takes an unreaped child for a running one, and then refuses to
         // start.
-        !self.is_alive() || killed::is_pending(self.pid())
+        !self.is_alive() || signals::is_killed(self.pid())
     }
 
     /// The command line from `/proc`, with arguments separated by NUL. For the postmaster's children it is the process title.
@@ -174,19 +176,13 @@ impl Process {
     /// Whether SIGSTOP has stopped the process.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        Stat::read(self.pid()).is_some_and(|stat| stat.state == 'T')
+        stat_of(self.pid()).is_some_and(|stat| stat.state == 'T')
     }
 
     /// Whether SIGTERM or SIGQUIT has been sent to the process, and it has yet to handle it.
     #[must_use]
     pub fn is_told_to_end(&self) -> bool {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
-        let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
-        let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-        let is_pending =
-            |signal: Signal| pending.is_some_and(|mask| mask >> (signal.as_raw() - 1) & 1 == 1);
-        is_pending(Signal::TERM) || is_pending(Signal::QUIT)
+        signals::any_is_pending(self.pid(), &[Signal::TERM, Signal::QUIT])
     }
 
     /// The live children of the process.
@@ -194,8 +190,8 @@ impl Process {
     pub fn children(&self) -> Vec<Process> {
         scan()
             .into_iter()
-            .filter(|stat| stat.parent == self.pid())
-            .filter_map(|stat| stat.handle())
+            .filter(|stat| stat.ppid == self.pid())
+            .filter_map(|stat| handle(&stat))
             .collect()
     }
 
@@ -204,9 +200,9 @@ impl Process {
     pub fn children_that(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Process> {
         scan()
             .into_iter()
-            .filter(|stat| stat.parent == self.pid())
+            .filter(|stat| stat.ppid == self.pid())
             .filter(|stat| command_line(stat.pid).is_some_and(|line| is_wanted(&line)))
-            .filter_map(|stat| stat.handle())
+            .filter_map(|stat| handle(&stat))
             .filter(Process::is_alive)
             .collect()
     }
@@ -220,10 +216,10 @@ impl Process {
         let mut next = 0;
         while let Some(parent) = parents.get(next).copied() {
             next += 1;
-            for stat in all.iter().filter(|stat| stat.parent == parent) {
+            for stat in all.iter().filter(|stat| stat.ppid == parent) {
                 if !parents.contains(&stat.pid) {
                     parents.push(stat.pid);
-                    found.extend(stat.handle());
+                    found.extend(handle(stat));
                 }
             }
         }
@@ -241,41 +237,14 @@ impl Process {
     }
 }
 
-/// The part of `/proc/<pid>/stat` that matters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stat {
-    pub(super) pid: i32,
-    pub(super) parent: i32,
-    pub(super) state: char,
-    pub(super) started: u64,
+pub(super) fn stat_of(pid: i32) -> Option<Stat> {
+    Stat::from_file(format!("/proc/{pid}/stat")).ok()
 }
 
-impl Stat {
-    pub(super) fn read(pid: i32) -> Option<Stat> {
-        let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        Stat::parse(&String::from_utf8_lossy(&text))
-    }
-
-    /// Parses `pid (name) state parent …`. The name may contain spaces and parentheses.
-    fn parse(text: &str) -> Option<Stat> {
-        let (pid, rest) = text.split_once(" (")?;
-        let (_, rest) = rest.rsplit_once(") ")?;
-        let mut fields = rest.split_ascii_whitespace();
-        let state = fields.next()?.chars().next()?;
-        let parent = fields.next()?.parse().ok()?;
-        let started = fields.nth(17)?.parse().ok()?;
-        Some(Stat {
-            pid: pid.parse().ok()?,
-            parent,
-            state,
-            started,
-        })
-    }
-
-    fn handle(&self) -> Option<Process> {
-        let process = Process::open(self.pid).ok().flatten()?;
-        (process.started == self.started).then_some(process)
-    }
+/// Opens the process that `stat` describes, unless another one has its ID by now.
+fn handle(stat: &Stat) -> Option<Process> {
+    let process = Process::open(stat.pid).ok().flatten()?;
+    (process.started == stat.starttime).then_some(process)
 }
 
 fn command_line(pid: i32) -> Option<String> {
@@ -291,7 +260,7 @@ fn scan() -> Vec<Stat> {
     entries
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter_map(Stat::read)
+        .filter_map(stat_of)
         .filter(|stat| stat.state != 'Z' && stat.state != 'X')
         .collect()
 }
@@ -302,20 +271,16 @@ pub(super) fn all() -> impl Iterator<Item = Process> {
     scan()
         .into_iter()
         .filter(move |stat| stat.pid.cast_unsigned() != me)
-        .filter_map(|stat| stat.handle())
+        .filter_map(|stat| handle(&stat))
 }
 
 /// Whether a thread of this process, the postmaster or one of its children is in uninterruptible sleep. That is most likely a wait for a disk, which
 /// also happens briefly to any process that writes a lot. It reads only a few small files in `/proc` and does not touch a disk.
 #[must_use]
 pub fn waits_for_disk(server: Option<&Postmaster>) -> bool {
-    let waits = |path: String| {
-        let text = fs::read(path).unwrap_or_default();
-        Stat::parse(&String::from_utf8_lossy(&text)).is_some_and(|stat| stat.state == 'D')
-    };
+    let waits = |stat: PathBuf| Stat::from_file(stat).is_ok_and(|stat| stat.state == 'D');
     let threads = fs::read_dir("/proc/self/task").into_iter().flatten();
-    let mut threads = threads.flatten().map(|thread| thread.path().join("stat"));
-    if threads.any(|stat| waits(stat.display().to_string())) {
+    if threads.flatten().any(|it| waits(it.path().join("stat"))) {
         return true;
     }
     server.is_some_and(|it| states(family(it)).any(|state| state == 'D'))
@@ -336,7 +301,7 @@ pub fn family(server: &Postmaster) -> Vec<i32> {
         Err(_) => all.extend(
             scan()
                 .iter()
-                .filter(|it| it.parent == server)
+                .filter(|it| it.ppid == server)
                 .map(|it| it.pid),
         ),
     }
@@ -345,7 +310,7 @@ pub fn family(server: &Postmaster) -> Vec<i32> {
 
 /// The kernel's letter for the state of each process, such as `R` for runnable, `D` for waiting for a disk and `T` for stopped.
 pub fn states(pids: Vec<i32>) -> impl Iterator<Item = char> {
-    pids.into_iter().filter_map(Stat::read).map(|it| it.state)
+    pids.into_iter().filter_map(stat_of).map(|it| it.state)
 }
 
 /// Kills a process and everything below it, and waits until all are gone. The process is stopped first, so that it
@@ -365,7 +330,7 @@ pub fn kill_without_waiting(server: &Postmaster) -> bool {
     let _ = server.signal(Signal::STOP);
     let until = clock::now() + SIGSTOP_TIMEOUT;
     let state = loop {
-        let state = Stat::read(server.pid()).map(|stat| stat.state);
+        let state = stat_of(server.pid()).map(|stat| stat.state);
         if !matches!(state, Some('R' | 'S')) || clock::now() >= until {
             break state;
         }
@@ -454,7 +419,7 @@ pub fn survivors(settings: &Settings) -> Vec<Process> {
             lives_here(stat.pid)
                 && executable(stat.pid).is_some_and(|exe| is_server(settings, &exe))
         })
-        .filter_map(|stat| stat.handle())
+        .filter_map(|stat| handle(&stat))
         .collect()
 }
 
@@ -520,16 +485,6 @@ pub fn reload(postmaster: &Postmaster) -> io::Result<bool> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn stat_with_a_wicked_name() {
-        let line = "42 (a) b (c) S 7 42 42 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 98765 1 2 3";
-        let stat = Stat::parse(line).unwrap();
-        assert_eq!(
-            (stat.pid, stat.parent, stat.state, stat.started),
-            (42, 7, 'S', 98765)
-        );
-    }
-
     #[tokio::test]
     #[expect(clippy::zombie_processes, reason = "that none stays is what is tested")]
     async fn a_child_is_collected_through_its_pidfd() {
@@ -544,7 +499,7 @@ mod tests {
         assert!(process.is_alive());
         assert!(process.signal(Signal::KILL).unwrap());
         process.exited().await;
-        assert!(Stat::read(process.pid()).is_none(), "no zombie stays");
+        assert!(stat_of(process.pid()).is_none(), "no zombie stays");
         assert!(!process.signal(Signal::KILL).unwrap());
         assert!(Process::open(process.pid()).unwrap().is_none());
     }
@@ -561,7 +516,7 @@ mod tests {
         assert!(process.signal(Signal::KILL).unwrap());
         assert!(process.wait_for_exit(clock::now() + Duration::from_secs(60)));
         assert!(process.is_dead_or_killed());
-        assert!(Stat::read(process.pid()).is_none(), "a zombie stays");
+        assert!(stat_of(process.pid()).is_none(), "a zombie stays");
     }
 
     #[tokio::test]

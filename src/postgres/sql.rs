@@ -19,6 +19,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 // A quoted literal is safe whether `standard_conforming_strings` is on or off.
+use futures_util::future::BoxFuture;
 use howdah_core::lease::MAX_ROUND_TRIP;
 use howdah_core::types::SystemId;
 use tokio::sync::oneshot;
@@ -285,9 +286,8 @@ impl Target {
     ///
     /// # Errors
     /// No address accepts the connection. The error is that of the last address.
-    pub async fn connect(&self) -> Result<Session, SqlError> {
-        // A login's future is large, and would be part of the future of every caller.
-        Box::pin(blocked::connect(self)).await
+    pub fn connect(&self) -> BoxFuture<'_, Result<Session, SqlError>> {
+        Box::pin(blocked::connect(self))
     }
 
     async fn connect_to_any_address(&self) -> Result<Session, SqlError> {

@@ -11,15 +11,13 @@ use howdah_core::mutex::lock;
 use howdah_core::types::Moment;
 use howdah_support::clock;
 use howdah_support::dial::dial;
+use howdah_support::http::{self, Connection, Lines};
 use howdah_tls::client::Tls;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Method, Uri};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -124,44 +122,6 @@ impl Answer {
     }
 }
 
-/// A streamed answer that is read line by line.
-pub(super) struct Lines {
-    pub(super) status: u16,
-    body: Incoming,
-    buffer: Vec<u8>,
-    /// Keeps the connection open. Dropping it ends the answer.
-    _connection: Sender,
-}
-
-impl Lines {
-    /// Returns the next line, or `None` at the end of the answer.
-    ///
-    /// # Errors
-    /// Fails if the connection breaks, or if a line is longer than any that a store writes.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
-        loop {
-            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let rest = self.buffer.split_off(end + 1);
-                return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
-            }
-            if self.buffer.len() > MAX_RESPONSE_BYTES {
-                return Err("a line without end".to_owned());
-            }
-            match self.body.frame().await {
-                None => return Ok(None),
-                Some(Err(error)) => return Err(chain(&error)),
-                Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        self.buffer.extend_from_slice(&data);
-                    }
-                }
-            }
-        }
-    }
-}
-
-type Sender = SendRequest<Full<Bytes>>;
-
 /// One server and the connections to it.
 pub(super) struct Server {
     url: String,
@@ -173,7 +133,7 @@ pub(super) struct Server {
     /// The proxy to tunnel through, if any.
     proxy: Option<Proxy>,
     tls: Option<Arc<Tls>>,
-    idle: Mutex<Vec<Sender>>,
+    idle: Mutex<Vec<Connection>>,
 }
 
 impl Server {
@@ -242,11 +202,10 @@ impl Server {
         let exchange = async {
             let (mut sender, response) = self.send(deadline, request, &mut sent).await?;
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE_BYTES)
-                .collect()
+            let body = http::read(body, MAX_RESPONSE_BYTES)
                 .await
-                .map_err(|error| NoAnswer::Unanswered(error.to_string()))?;
-            if sender.ready().await.is_ok() {
+                .map_err(NoAnswer::Unanswered)?;
+            if sender.is_reusable().await {
                 let mut idle = self.idle();
                 if idle.len() < MAX_IDLE_CONNECTIONS {
                     idle.push(sender);
@@ -255,7 +214,7 @@ impl Server {
             Ok(Answer {
                 status: head.status.as_u16(),
                 headers: head.headers,
-                body: body.to_bytes(),
+                body,
             })
         };
         let outcome = tokio::time::timeout(clock::now().until(deadline), exchange).await;
@@ -266,7 +225,7 @@ impl Server {
         }
     }
 
-    /// Sends a request whose answer is an endless stream of lines. `deadline` applies to the beginning of the answer.
+    /// Sends a request whose answer is an endless stream of lines. Returns the status with it. `deadline` applies to the beginning of the answer.
     ///
     /// # Errors
     /// Fails if the answer's headers do not arrive by `deadline`.
@@ -274,19 +233,17 @@ impl Server {
         &self,
         deadline: Moment,
         request: &Request,
-    ) -> Result<Lines, NoAnswer> {
+    ) -> Result<(u16, Lines), NoAnswer> {
         let mut sent = false;
         let began = self.send(deadline, request, &mut sent);
         let (sender, response) = tokio::time::timeout(clock::now().until(deadline), began)
             .await
             .map_err(|_| NoAnswer::Unanswered("no answer in time".to_owned()))??;
         let (head, body) = response.into_parts();
-        Ok(Lines {
-            status: head.status.as_u16(),
-            body,
-            buffer: Vec::new(),
-            _connection: sender,
-        })
+        Ok((
+            head.status.as_u16(),
+            sender.into_lines(body, MAX_RESPONSE_BYTES),
+        ))
     }
 
     /// Adds to the error the TLS alert that the server sent about this client's certificate, if any.
@@ -301,7 +258,7 @@ impl Server {
         }
     }
 
-    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Sender>> {
+    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Connection>> {
         // Connections are taken and put back whole, so the list stays valid after a panic elsewhere.
         lock(&self.idle)
     }
@@ -312,7 +269,7 @@ impl Server {
         deadline: Moment,
         request: &Request,
         sent: &mut bool,
-    ) -> Result<(Sender, hyper::Response<Incoming>), NoAnswer> {
+    ) -> Result<(Connection, hyper::Response<Incoming>), NoAnswer> {
         let mut message = self
             .message(request)
             .map_err(|error| NoAnswer::NotSent(error.to_string()))?;
@@ -324,15 +281,15 @@ impl Server {
                 None => self.connect(deadline).await.map_err(NoAnswer::NotSent)?,
             };
             *sent = true;
-            match sender.try_send_request(message).await {
+            match sender.send(message).await {
                 Ok(response) => return Ok((sender, response)),
-                Err(mut refused) => match refused.take_message() {
+                Err(failure) => match failure.unsent {
                     Some(unsent) if !fresh => {
                         *sent = false;
-                        message = unsent;
+                        message = *unsent;
                     }
-                    Some(_) => return Err(NoAnswer::NotSent(refused.into_error().to_string())),
-                    None => return Err(NoAnswer::Unanswered(chain(&refused.into_error()))),
+                    Some(_) => return Err(NoAnswer::NotSent(failure.reason)),
+                    None => return Err(NoAnswer::Unanswered(failure.reason)),
                 },
             }
         }
@@ -350,7 +307,7 @@ impl Server {
         Ok(builder.body(Full::new(Bytes::from(request.body.clone())))?)
     }
 
-    async fn connect(&self, deadline: Moment) -> Result<Sender, String> {
+    async fn connect(&self, deadline: Moment) -> Result<Connection, String> {
         let (host, port) = (&self.address.0, self.address.1);
         let (next, next_port) = match &self.proxy {
             Some(proxy) => (proxy.host.as_str(), proxy.port),
@@ -365,33 +322,19 @@ impl Server {
             let leading = proxy.open_tunnel(&mut tcp, host, port);
             leading
                 .await
-                .map_err(|error| format!("the proxy {next}:{next_port}: {error}"))?;
+                .map_err(|error| format!("the proxy {next}:{next_port}: {error:#}"))?;
         }
         match &self.tls {
-            None => handshake(tcp).await,
+            None => Connection::new(Box::new(tcp)).await,
             Some(tls) => {
                 let name =
                     ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
                 let stream = TlsConnector::from(tls.config()).connect(name, tcp).await;
                 let stream = stream.map_err(|error| error.to_string())?;
-                handshake(tls.record_alerts(stream)).await
+                Connection::new(Box::new(tls.record_alerts(stream))).await
             }
         }
     }
-}
-
-/// Sets up HTTP/1.1 on `stream` and spawns the task that drives the connection. The task ends with the connection.
-async fn handshake<S>(stream: S) -> Result<Sender, String>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
-    tokio::spawn(async move {
-        let _ = connection.await;
-    });
-    Ok(sender)
 }
 
 /// Enables TCP keepalive, so that a long wait for an answer ends if the server's machine dies.
@@ -402,14 +345,6 @@ fn watch_for_death(tcp: &TcpStream) {
     let _ = sockopt::set_tcp_keepidle(tcp, Duration::from_secs(5));
     let _ = sockopt::set_tcp_keepintvl(tcp, Duration::from_secs(2));
     let _ = sockopt::set_tcp_keepcnt(tcp, 3);
-}
-
-/// Formats the error with its cause, because hyper itself says only "connection error".
-fn chain(error: &hyper::Error) -> String {
-    match std::error::Error::source(error) {
-        Some(cause) => format!("{error}: {cause}"),
-        None => error.to_string(),
-    }
 }
 
 #[cfg(test)]

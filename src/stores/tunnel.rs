@@ -5,8 +5,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use howdah_core::percent;
 use howdah_core::secret::Secret;
-use hyper::Uri;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use hyper::client::conn::http1;
+use hyper::header::{HOST, PROXY_AUTHORIZATION};
+use hyper::{Request, Uri};
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 /// An HTTP proxy that connects clients through to a server (`CONNECT`).
@@ -19,9 +21,6 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// The maximum number of bytes read of the proxy's response to `CONNECT`.
-    const MAX_RESPONSE_HEAD_BYTES: usize = 16 << 10;
-
     /// Parses `http://[user:password@]host[:port]`.
     ///
     /// # Errors
@@ -48,32 +47,28 @@ impl Proxy {
         stream: &mut TcpStream,
         host: &str,
         port: u16,
-    ) -> Result<(), String> {
-        let host = match host.contains(':') {
-            true => format!("[{host}]"),
-            false => host.to_owned(),
+    ) -> anyhow::Result<()> {
+        let server = match host.contains(':') {
+            true => format!("[{host}]:{port}"),
+            false => format!("{host}:{port}"),
         };
-        let mut request = format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n");
+        let mut request = Request::connect(&server).header(HOST, &server);
         if let Some(authorization) = &self.authorization {
-            request += &format!("Proxy-Authorization: {}\r\n", authorization.expose());
+            request = request.header(PROXY_AUTHORIZATION, authorization.expose());
         }
-        request += "\r\n";
-        let exchange = async {
-            stream.write_all(request.as_bytes()).await?;
-            let mut head = Vec::new();
-            // Read byte by byte, because everything after the headers comes from the server.
-            while !head.ends_with(b"\r\n\r\n") && head.len() < Self::MAX_RESPONSE_HEAD_BYTES {
-                head.push(stream.read_u8().await?);
-            }
-            Ok::<_, std::io::Error>(head)
+        let mut http = http1::Builder::new();
+        let handshake = http
+            .title_case_headers(true)
+            .handshake(TokioIo::new(stream));
+        let (mut sender, connection) = handshake.await?;
+        let mut answer = Box::pin(sender.send_request(request.body(String::new())?));
+        // The client speaks first in the tunnel, so nothing of the server's is read along with the answer.
+        let status = tokio::select! {
+            answer = &mut answer => answer?.status(),
+            _ = connection.without_shutdown() => answer.await?.status(),
         };
-        let head = exchange.await.map_err(|error| error.to_string())?;
-        let head = String::from_utf8_lossy(&head);
-        let first = head.lines().next().unwrap_or_default();
-        match first.split(' ').nth(1) {
-            Some(status) if status.starts_with('2') => Ok(()),
-            _ => Err(format!("it refused the tunnel: {first}")),
-        }
+        anyhow::ensure!(status.is_success(), "it refused the tunnel: {status}");
+        Ok(())
     }
 }
 

@@ -18,8 +18,14 @@ pub fn without_output(message: &str) -> String {
 /// Joins an error with its causes. A cause is skipped if the line already contains it, because some errors include their cause's text.
 #[must_use]
 pub fn line(error: &anyhow::Error) -> String {
+    chain(error.as_ref())
+}
+
+/// Like [`line`], for any error.
+#[must_use]
+pub fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut line = String::new();
-    for cause in error.chain() {
+    for cause in anyhow::Chain::new(error) {
         let text = cause.to_string();
         if line.is_empty() {
             line = text;

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use howdah_core::mutex::lock;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -46,23 +47,25 @@ pub async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Result<Tcp
 ///
 /// # Errors
 /// Returns the error of the last address tried, or the reason why the name has no address.
-pub async fn connect(
+pub fn connect(
     host: &str,
     port: u16,
     time_limit: Duration,
     unresolved: Unresolved,
-) -> io::Result<TcpStream> {
-    if let Ok(address) = host.parse::<IpAddr>() {
-        return any(&[SocketAddr::new(address, port)], time_limit).await;
-    }
-    DNS_CACHE
-        .dial(
-            &format!("{host}:{port}"),
-            time_limit,
-            unresolved,
-            look_up(host.to_owned(), port),
-        )
-        .await
+) -> BoxFuture<'_, io::Result<TcpStream>> {
+    Box::pin(async move {
+        if let Ok(address) = host.parse::<IpAddr>() {
+            return any(&[SocketAddr::new(address, port)], time_limit).await;
+        }
+        DNS_CACHE
+            .dial(
+                &format!("{host}:{port}"),
+                time_limit,
+                unresolved,
+                look_up(host.to_owned(), port),
+            )
+            .await
+    })
 }
 
 /// Like [`dial`], but a server on this host sees the connection come from loopback, whichever of the host's addresses it listens on.

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use howdah_core::types::PgVersion;
+use procfs::FromRead as _;
+use procfs::process::Io;
 use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
 
@@ -113,10 +115,7 @@ pub fn load(data_dir: &Path, version: PgVersion, batch: &Batch) -> Option<u64> {
 
 /// The bytes that this thread has requested from a disk, if the kernel counts them.
 fn bytes_read_by_thread() -> Option<u64> {
-    field(
-        &fs::read_to_string("/proc/thread-self/io").ok()?,
-        "read_bytes:",
-    )
+    Some(Io::from_file("/proc/thread-self/io").ok()?.read_bytes)
 }
 
 /// The memory that is free or holds inactive file pages, on the host and within the container's limit. `read` returns a file's text.

@@ -47,7 +47,7 @@ fn the_router_depends_on_neither_backups_nor_moves() {
 
 #[test]
 fn a_path_that_begins_with_crate_stays_in_the_crate() {
-    let exists = |path: String| std::fs::exists(path).unwrap();
+    let exists = |path: String| std::path::Path::new(&path).exists();
     let mut found = Vec::new();
     for (path, text) in sources("src") {
         let folder = path.split('/').nth(1).unwrap();
@@ -68,4 +68,32 @@ fn a_path_that_begins_with_crate_stays_in_the_crate() {
         }
     }
     assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// The libraries that the tests of these packages are compiled with, each with its features.
+fn libraries(packages: &[&str]) -> BTreeSet<String> {
+    let tree = std::process::Command::new("cargo")
+        .args(["tree", "--frozen", "--prefix=none"])
+        .args(["--format", "{p} {f}"])
+        .args(packages.iter().flat_map(|it| ["--package", it]))
+        .output()
+        .unwrap();
+    assert!(tree.status.success(), "{tree:?}");
+    let lines = str::from_utf8(&tree.stdout).unwrap().lines();
+    let others = lines.filter(|line| !line.contains("(/"));
+    others.map(|line| line.replace(" (*)", "")).collect()
+}
+
+#[test]
+fn the_tests_of_one_crate_compile_no_library_a_second_time() {
+    let all = libraries(&[]);
+    assert!(all.len() > 100, "{all:?}");
+    for name in all_below("") {
+        let own = libraries(&[&format!("howdah-{name}")]);
+        let again: Vec<_> = own.difference(&all).collect();
+        assert!(
+            again.is_empty(),
+            "{name}: add to tests/libraries/Cargo.toml what sets the features of {again:?}"
+        );
+    }
 }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
+use bytesize::ByteSize;
 use howdah_config::backup::Stanza;
 use howdah_config::dynamic::{self, Dynamic};
 use howdah_config::restore::{Restore, Target};
@@ -399,9 +400,9 @@ async fn check_room(data_dir: &Path, source: &Address, backup: &BackupInfo) -> a
     if free >= backup.size || pgbackrest::has_tablespaces(source, backup).await? {
         return Ok(());
     }
-    let (free, needed) = (free >> 20, backup.size.div_ceil(1 << 20));
+    let (free, needed) = (ByteSize(free), ByteSize(backup.size));
     bail!(
-        "there is no room for the backup {}: {free} MB are free at {}, and it needs {needed} MB",
+        "there is no room for the backup {}: {free} are free at {}, and it needs {needed}",
         backup.label,
         data_dir.display()
     )

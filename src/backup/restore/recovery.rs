@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
+use bytesize::ByteSize;
 use howdah_config::limits;
 use howdah_config::restore::{Restore, Target};
 use howdah_postgres::Settings;
@@ -68,9 +69,9 @@ pub(crate) async fn check_room(place: &Path, needed: u64) -> anyhow::Result<()> 
     let needed = needed + needed / 10 + (64 << 20);
     if free < needed {
         bail!(
-            "there is no room for a second copy beside the data: {} MB are free, and it needs {} MB",
-            free >> 20,
-            needed >> 20
+            "there is no room for a second copy beside the data: {} are free, and it needs {}",
+            ByteSize(free),
+            ByteSize(needed)
         );
     }
     Ok(())

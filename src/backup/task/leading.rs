@@ -1,6 +1,5 @@
 //! The leader's part of a round: the backup, restore or expiry that is due or requested.
 
-use chrono::TimeZone as _;
 use howdah_config::Backup;
 use howdah_core::types::WallTime;
 use howdah_member::task::update_report;

@@ -1,6 +1,6 @@
 //! Reads the repositories and the state of the archiver, for the report that users see.
 
-use chrono::TimeZone as _;
+use bytesize::ByteSize;
 use howdah_config::Backup;
 use howdah_core::stanza::Trust;
 use howdah_core::types::WallTime;
@@ -47,8 +47,8 @@ impl BackupWorker {
                     None => "WAL is waiting to be archived",
                 };
                 if self.waits.is_new_line(line) {
-                    let (segments, free) = (archive.waiting, archive.free >> 20);
-                    tracing::error!(segments, "{line}; {free} MB are free there");
+                    let (segments, free) = (archive.waiting, ByteSize(archive.free));
+                    tracing::error!(segments, "{line}; {free} are free there");
                 }
             }
             Some(_) => self.waits.forget(),

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytesize::ByteSize;
 use howdah_config::Backup;
 use howdah_core::types::SystemId;
 use howdah_postgres::process::binaries::{self, ToolError};
@@ -28,14 +29,9 @@ const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evt
 pub(crate) enum TrialError {
     /// There is too little free space, so nothing was tried.
     #[error(
-        "there is no room for a second copy beside the data: {free} MB are free, and it needs {needed} MB"
+        "there is no room for a second copy beside the data: {free} are free, and it needs {needed}"
     )]
-    NoRoom {
-        /// The free space, in megabytes.
-        free: u64,
-        /// The space that the restore needs, in megabytes.
-        needed: u64,
-    },
+    NoRoom { free: ByteSize, needed: ByteSize },
     /// The trial's directory cannot be created or removed.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
@@ -95,7 +91,7 @@ pub(crate) async fn run(
     // Require twice the backup's size, so that half remains for the live data.
     let needed = made.size * 2 + (64 << 20);
     if free < needed {
-        let (free, needed) = (free >> 20, needed >> 20);
+        let (free, needed) = (ByteSize(free), ByteSize(needed));
         return Err(TrialError::NoRoom { free, needed });
     }
     let done = restore_and_read(address, settings, made, &dir).await;

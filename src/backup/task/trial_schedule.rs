@@ -1,6 +1,5 @@
 //! Runs a trial restore when one is due on this member, and records its result.
 
-use chrono::TimeZone as _;
 use howdah_config::Backup;
 use howdah_core::types::WallTime;
 use howdah_postgres::Settings;

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use howdah_config::cluster_secret::hexadecimal;
 use howdah_core::backoff::Backoff;
 use howdah_core::percent;
 use howdah_peers::{Client, ClientSettings, Verify};
@@ -381,14 +380,14 @@ impl SigningInput<'_> {
         let names = names.join(";");
         let request = format!(
             "POST\n/\n\n{lines}\n{names}\n{}",
-            hexadecimal(&Sha256::digest(self.body))
+            hex::encode(Sha256::digest(self.body))
         );
         let day = self.at.split('T').next().unwrap_or_default();
         let scope = format!("{day}/{}/{}/aws4_request", self.region, self.service);
         let text = format!(
             "AWS4-HMAC-SHA256\n{}\n{scope}\n{}",
             self.at,
-            hexadecimal(&Sha256::digest(&request))
+            hex::encode(Sha256::digest(&request))
         );
         let secret = format!("AWS4{}", keys.secret);
         let parts = [day, self.region, self.service, "aws4_request", &text];
@@ -398,7 +397,7 @@ impl SigningInput<'_> {
         format!(
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={}",
             keys.id,
-            hexadecimal(&signature)
+            hex::encode(signature)
         )
     }
 }

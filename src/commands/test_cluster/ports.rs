@@ -1,10 +1,11 @@
 //! Reserves loopback ports, and finds out which process has connected from which port.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::Ipv4Addr;
-use std::{fs, io};
 
 use howdah_init::ProcessId;
+use procfs::process::{FDTarget, Process};
 use tokio::net::TcpSocket;
 
 /// Keeps the kernel from giving a port away while the member that listens on it is down.
@@ -37,25 +38,19 @@ pub(super) struct Endpoints {
 
 /// The IPv4 connections that these processes hold.
 pub(super) fn held_by(processes: &[ProcessId]) -> BTreeSet<Endpoints> {
-    let descriptors = processes
-        .iter()
-        .filter_map(|process| fs::read_dir(format!("/proc/{}/fd", process.pid)).ok())
-        .flatten();
-    let inode = |descriptor: io::Result<fs::DirEntry>| {
-        let link = fs::read_link(descriptor.ok()?.path()).ok()?;
-        let number = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?;
-        Some(number.to_owned())
-    };
-    let inodes: BTreeSet<String> = descriptors.filter_map(inode).collect();
-    let port = |address: &str| u16::from_str_radix(address.split_once(':')?.1, 16).ok();
-    let row = |line: &str| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        inodes.get(*columns.get(9)?)?;
-        Some(Endpoints {
-            from: port(columns[1])?,
-            to: port(columns[2])?,
+    let inodes: BTreeSet<u64> = (processes.iter())
+        .filter_map(|process| Process::new(process.pid).ok()?.fd().ok())
+        .flatten()
+        .filter_map(|descriptor| match descriptor.ok()?.target {
+            FDTarget::Socket(inode) => Some(inode),
+            _ => None,
         })
-    };
-    let table = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-    table.lines().filter_map(row).collect()
+        .collect();
+    let connections = procfs::net::tcp().unwrap_or_default().into_iter();
+    let held = connections.filter(|it| inodes.contains(&it.inode));
+    held.map(|it| Endpoints {
+        from: it.local_address.port(),
+        to: it.remote_address.port(),
+    })
+    .collect()
 }

@@ -135,9 +135,8 @@ pub(super) fn authentication(reader: &mut Reader<'_>) -> Authentication {
 /// replaces the whole file.
 fn own_password_file(home: Option<&str>, data_dir: &Path) -> PathBuf {
     let digest: [u8; 32] = Sha256::digest(data_dir.as_os_str().as_encoded_bytes()).into();
-    let digest = digest.iter().take(4).map(|byte| format!("{byte:02x}"));
     let place = home.map_or_else(|| parent_of(data_dir), PathBuf::from);
-    place.join(format!("pgpass-{}", digest.collect::<String>()))
+    place.join(format!("pgpass-{}", hex::encode(&digest[..4])))
 }
 
 pub(super) fn postgres(

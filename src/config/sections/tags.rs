@@ -3,7 +3,6 @@
 use howdah_core::cluster::Tags;
 use howdah_core::types::MemberName;
 use serde_json::Value;
-use sha2::Digest as _;
 
 use crate::reader::Reader;
 use crate::value;

@@ -3,6 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use futures_util::future::join_all;
 use howdah_core::cluster::Cluster;
 use howdah_core::types::{MemberName, ReplicationState};
@@ -131,9 +132,9 @@ async fn send(to: &Successor, extents: &[Extent], rate: Option<NonZeroU32>) {
     }
     if rate.is_none() && read_before >= 1 << 20 {
         tracing::info!(
-            "{} has read {} MB of this server's buffers into its cache",
+            "{} has read {} of this server's buffers into its cache",
             to.name,
-            read_before >> 20
+            ByteSize(read_before)
         );
     }
 }

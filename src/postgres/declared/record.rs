@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
 use anyhow::Context as _;
-use howdah_config::cluster_secret::hexadecimal;
 use howdah_config::declared::RECORD_ROLE;
 use howdah_core::declared::Stamp;
 use howdah_core::secret::Secret;
@@ -97,7 +96,7 @@ pub(super) enum Membership {
 
 pub(super) fn digest(text: &str) -> String {
     let digest = digest::digest(&digest::SHA256, text.as_bytes());
-    hexadecimal(&digest.as_ref()[..FINGERPRINT_BYTES])
+    hex::encode(&digest.as_ref()[..FINGERPRINT_BYTES])
 }
 
 /// Takes milliseconds.
@@ -111,7 +110,7 @@ pub(super) fn fingerprint(key: &Secret, role: &str, password: &Secret) -> String
         password,
         &mut bytes,
     );
-    hexadecimal(&bytes)
+    hex::encode(bytes)
 }
 
 /// Creates the record's role and its key, unless they exist.
@@ -123,7 +122,7 @@ pub(super) async fn provide(session: &Session) -> anyhow::Result<()> {
         filled.ok().context("the system has no random numbers")?;
         set_key(
             session,
-            &scram_sha_256(hexadecimal(&random).as_bytes()).into(),
+            &scram_sha_256(hex::encode(random).as_bytes()).into(),
         )
         .await?;
     }

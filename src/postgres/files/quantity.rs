@@ -5,25 +5,6 @@
 use howdah_config::value;
 use serde_json::Value;
 
-/// Memory units, largest first, in bytes.
-const MEMORY_UNITS: [(&str, f64); 5] = [
-    ("TB", 1_099_511_627_776.0),
-    ("GB", 1_073_741_824.0),
-    ("MB", 1_048_576.0),
-    ("kB", 1024.0),
-    ("B", 1.0),
-];
-
-/// Time units, largest first, in microseconds.
-const TIME_UNITS: [(&str, f64); 6] = [
-    ("d", 86_400_000_000.0),
-    ("h", 3_600_000_000.0),
-    ("min", 60_000_000.0),
-    ("s", 1_000_000.0),
-    ("ms", 1000.0),
-    ("us", 1.0),
-];
-
 /// `on/true/yes/1` and `off/false/no/0`, any case; `None` for anything else.
 #[must_use]
 pub(crate) fn parse_bool(text: &str) -> Option<bool> {
@@ -47,7 +28,7 @@ pub(crate) fn parse_real(text: &str, base: Option<&str>) -> Option<f64> {
 /// Negative values ("off", "use the default") and zero stay plain, as PostgreSQL's SHOW prints them.
 #[must_use]
 pub(crate) fn with_largest_unit(value: i64, base: Option<&str>) -> String {
-    let Some((table, base_size)) = base.and_then(base_of) else {
+    let Some((table, base_size)) = base.and_then(value::units_of) else {
         return value.to_string();
     };
     if value <= 0 {
@@ -61,23 +42,6 @@ pub(crate) fn with_largest_unit(value: i64, base: Option<&str>) -> String {
         }
     }
     value.to_string()
-}
-
-/// The unit family and the size of a base unit such as `8kB`.
-fn base_of(base: &str) -> Option<(&'static [(&'static str, f64)], f64)> {
-    let digits = base.bytes().take_while(u8::is_ascii_digit).count();
-    let multiplier = if digits == 0 {
-        1.0
-    } else {
-        base[..digits].parse().ok()?
-    };
-    let unit = &base[digits..];
-    [&MEMORY_UNITS[..], &TIME_UNITS[..]]
-        .into_iter()
-        .find_map(|table| {
-            let (_, size) = table.iter().find(|(name, _)| *name == unit)?;
-            Some((table, multiplier * size))
-        })
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::Path;
 
-use howdah_config::cluster_secret::hexadecimal;
 use howdah_config::server_files::{self, GENERATED_END_MARKER};
 use sha2::{Digest as _, Sha256};
 
@@ -116,7 +115,7 @@ pub(super) fn without(
 }
 
 fn digest(text: &str) -> String {
-    hexadecimal(&Sha256::digest(text.as_bytes())[..4])
+    hex::encode(&Sha256::digest(text.as_bytes())[..4])
 }
 
 #[cfg(test)]

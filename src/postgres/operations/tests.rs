@@ -124,7 +124,7 @@ async fn explore(root: &Path, operation: Operation) {
 /// A change that goes around the file layer would be neither interrupted nor stopped by a kill.
 #[test]
 fn every_change_goes_through_the_file_layer() {
-    let modules = "clone directory directory/clone_locations directory/exchange directory/exchange/contents directory/filling directory/outside \
+    let modules = "creation/clone directory directory/clone_locations directory/exchange directory/exchange/contents directory/filling directory/outside \
                    directory/own_files directory/removal directory/set_aside directory/unusable operations rewind rewind/own_wal upgrade \
                    upgrade/marks upgrade/user_files";
     let changes = "fs::write fs::rename fs::remove fs::create fs::copy fs::set fs::hard_link symlink( File:: OpenOptions DirBuilder renameat";

@@ -39,37 +39,17 @@ struct Usage {
 
 impl Usage {
     fn of(process: &Process) -> Option<Usage> {
-        let stat = fs::read(format!("/proc/{}/stat", process.pid())).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let mut fields = stat.rsplit_once(") ")?.1.split_ascii_whitespace();
-        let state = fields.next()?.chars().next()?;
-        let ticks: u64 = fields
-            .skip(10)
-            .take(2)
-            .filter_map(|it| it.parse::<u64>().ok())
-            .sum();
-        let io = fs::read_to_string(format!("/proc/{}/io", process.pid())).unwrap_or_default();
-        let count = |name: &str| {
-            io.lines()
-                .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
-        };
-        let status =
-            fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap_or_default();
-        let sleeps = status.lines().find_map(|line| {
-            line.strip_prefix("voluntary_ctxt_switches:")?
-                .trim()
-                .parse()
-                .ok()
-        });
+        let files = procfs::process::Process::new(process.pid()).ok()?;
+        let stat = files.stat().ok()?;
+        let sleeps = (files.status().ok()).and_then(|it| it.voluntary_ctxt_switches);
+        let bytes = files.io().ok().map(|io| io.rchar + io.wchar);
         process.is_alive().then(|| Usage {
-            state,
+            state: stat.state,
             sleeps: sleeps.filter(|count| *count > 0),
             processor: Duration::from_millis(
-                ticks * 1000 / rustix::param::clock_ticks_per_second().max(1),
+                (stat.utime + stat.stime) * 1000 / procfs::ticks_per_second().max(1),
             ),
-            bytes: count("rchar: ")
-                .zip(count("wchar: "))
-                .map(|(read, written)| read + written),
+            bytes,
         })
     }
 

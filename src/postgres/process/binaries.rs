@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use howdah_config::env::inherited;
 use howdah_support::causes::PRINTED;
 use tokio::process::{Child, Command};
@@ -133,8 +134,8 @@ fn name_of(command: &Command) -> String {
 ///
 /// # Errors
 /// [`ToolError::Unstartable`] if the program cannot be started or its output cannot be read.
-pub async fn run(command: Command) -> Result<ToolOutput, ToolError> {
-    run_until(command, std::future::pending()).await
+pub fn run(command: Command) -> BoxFuture<'static, Result<ToolOutput, ToolError>> {
+    Box::pin(run_until(command, std::future::pending()))
 }
 
 /// Like [`run`]; a non-zero exit is an error too. Returns the standard output.
@@ -184,8 +185,11 @@ pub(crate) fn run_watching(
 ///
 /// # Errors
 /// Fails like [`run`].
-pub async fn run_into(command: Command, stdout: Stdio) -> Result<ToolOutput, ToolError> {
-    run_with(command, stdout, |_| {}, std::future::pending()).await
+pub fn run_into(
+    command: Command,
+    stdout: Stdio,
+) -> BoxFuture<'static, Result<ToolOutput, ToolError>> {
+    Box::pin(run_with(command, stdout, |_| {}, std::future::pending()))
 }
 
 async fn run_with(

@@ -8,8 +8,10 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use procfs::{CurrentSI as _, KernelStats};
+
 use crate::Settings;
-use crate::process::{DirectoryId, Postmaster, Process, Stat, executable, is_server};
+use crate::process::{DirectoryId, Postmaster, Process, executable, is_server, stat_of};
 
 /// How many seconds the recorded start time may differ from the process's own (spec §3.1).
 const START_TIME_TOLERANCE: i64 = 3;
@@ -211,16 +213,10 @@ fn is_ours(settings: &Settings, file: &PidFile, process: &Process) -> bool {
 
 /// When a process started, in seconds since 1970.
 fn start_time(pid: i32) -> Option<i64> {
-    let stat = Stat::read(pid)?;
-    let boot: i64 = fs::read_to_string("/proc/stat")
-        .ok()?
-        .lines()
-        .find_map(|line| line.strip_prefix("btime "))?
-        .trim()
-        .parse()
-        .ok()?;
-    let ticks = rustix::param::clock_ticks_per_second().max(1);
-    Some(boot + i64::try_from(stat.started / ticks).ok()?)
+    // The time of the boot moves when the clock is set, so it is read each time.
+    let boot = KernelStats::current().ok()?.btime;
+    let since_boot = stat_of(pid)?.starttime / procfs::ticks_per_second().max(1);
+    i64::try_from(boot + since_boot).ok()
 }
 
 #[cfg(test)]

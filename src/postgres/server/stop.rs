@@ -1,4 +1,4 @@
-//! Stops a server. It sends one signal, waits for events, and escalates to harder signals when a deadline passes (spec §4.1, ha.md §7.2).
+//! Stops a server. It sends one signal, waits for events, and escalates to harder signals when a deadline passes (spec/postgres-management.md §4.1, ha.md §7.2).
 //!
 //! It reports two moments at which the caller may act before the postmaster has exited. At the safe point, no client can get a commit acknowledged
 //! any more. At the shutdown checkpoint, the end of this primary's history is known. Before a stop returns success, [`kill_leftovers`] ends the
@@ -375,7 +375,7 @@ fn has_only_idle_helpers(postmaster: &Postmaster) -> bool {
     postmaster.children().iter().all(|child| {
         let title = child.command_line().unwrap_or_default();
         let mut last = [": checkpointer", ": logger", ": io worker"].iter();
-        let sleeps = process::Stat::read(child.pid()).is_some_and(|stat| stat.state == 'S');
+        let sleeps = process::stat_of(child.pid()).is_some_and(|stat| stat.state == 'S');
         is_client(&title, cluster_name.as_deref()) || (sleeps && last.any(|it| title.contains(it)))
     })
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use howdah_core::types::history::{HistoryEntry, parse_history};
 use howdah_core::types::{Lsn, PgVersion, SystemId, Timeline};
 use tokio::sync::oneshot;
@@ -96,50 +97,54 @@ impl Session {
     ///
     /// # Errors
     /// The statement fails or times out, or the connection breaks.
-    pub async fn query(
-        &self,
-        statement: &str,
-        parameters: &[&(dyn ToSql + Sync)],
-    ) -> Result<Vec<Row>, SqlError> {
-        self.limited(self.client.query(statement, parameters)).await
+    pub fn query<'a>(
+        &'a self,
+        statement: &'a str,
+        parameters: &'a [&(dyn ToSql + Sync)],
+    ) -> BoxFuture<'a, Result<Vec<Row>, SqlError>> {
+        Box::pin(self.limited(self.client.query(statement, parameters)))
     }
 
     /// Runs one statement and returns its only row.
     ///
     /// # Errors
     /// Fails like [`Session::query`], and also if the result does not have exactly one row.
-    pub async fn query_one(
-        &self,
-        statement: &str,
-        parameters: &[&(dyn ToSql + Sync)],
-    ) -> Result<Row, SqlError> {
-        self.limited(self.client.query_one(statement, parameters))
-            .await
+    pub fn query_one<'a>(
+        &'a self,
+        statement: &'a str,
+        parameters: &'a [&(dyn ToSql + Sync)],
+    ) -> BoxFuture<'a, Result<Row, SqlError>> {
+        Box::pin(self.limited(self.client.query_one(statement, parameters)))
     }
 
     /// Runs statements without parameters and returns their rows as text. A replication connection supports only this simple query protocol.
     ///
     /// # Errors
     /// A statement fails or times out, or the connection breaks.
-    pub async fn simple(&self, statements: &str) -> Result<Vec<Vec<Option<String>>>, SqlError> {
-        let messages = self.limited(self.client.simple_query(statements)).await?;
-        let rows = messages.into_iter().filter_map(|message| match message {
-            SimpleQueryMessage::Row(row) => Some(
-                (0..row.len())
-                    .map(|n| row.try_get(n).ok().flatten().map(str::to_owned))
-                    .collect(),
-            ),
-            _ => None,
-        });
-        Ok(rows.collect())
+    pub fn simple<'a>(
+        &'a self,
+        statements: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<Vec<Option<String>>>, SqlError>> {
+        Box::pin(async move {
+            let messages = self.limited(self.client.simple_query(statements)).await?;
+            let rows = messages.into_iter().filter_map(|message| match message {
+                SimpleQueryMessage::Row(row) => Some(
+                    (0..row.len())
+                        .map(|n| row.try_get(n).ok().flatten().map(str::to_owned))
+                        .collect(),
+                ),
+                _ => None,
+            });
+            Ok(rows.collect())
+        })
     }
 
     /// Runs statements without looking at their rows.
     ///
     /// # Errors
     /// A statement fails or times out, or the connection breaks.
-    pub async fn execute(&self, statements: &str) -> Result<(), SqlError> {
-        self.limited(self.client.batch_execute(statements)).await
+    pub fn execute<'a>(&'a self, statements: &'a str) -> BoxFuture<'a, Result<(), SqlError>> {
+        Box::pin(self.limited(self.client.batch_execute(statements)))
     }
 
     /// The server's version.

@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use anyhow::Context as _;
+use bytesize::ByteSize;
 use howdah_core::types::{Lsn, PgVersion};
 use howdah_core::wal::history::Layout;
 
@@ -60,8 +61,8 @@ impl Skipped {
         let needed = missing.count() as u64 * self.leaders.segment_bytes();
         anyhow::ensure!(
             !rustix::fs::statvfs(&directory).is_ok_and(|it| it.f_bavail * it.f_frsize < needed),
-            "cannot follow the leader: its WAL needs {} MB in {}; enlarge that volume or free some space",
-            needed >> 20,
+            "cannot follow the leader: its WAL needs {} in {}; enlarge that volume or free some space",
+            ByteSize(needed),
             directory.display()
         );
         Ok(())

@@ -123,11 +123,7 @@ pub fn prepare_exec(parent: &str) -> anyhow::Result<()> {
 
 /// Whether PgBouncer has installed its handlers for the pause and resume signals. An earlier signal would kill it.
 pub(super) fn accepts_commands(pid: i32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    let orders = [Signal::USR1, Signal::USR2].map(|signal| 1_u64 << (signal.as_raw() - 1));
-    caught.is_some_and(|caught| orders.iter().all(|order| caught & order != 0))
+    howdah_support::signals::are_caught(pid, &[Signal::USR1, Signal::USR2])
 }
 
 /// A log line without its time and process ID, and the level and the text that this consists of.

@@ -124,7 +124,7 @@ impl Registration {
                 return None;
             }
         };
-        let (host, port) = host_and_port(document["conn_url"].as_str()?)?;
+        let (host, port) = howdah_support::url::address_of(document["conn_url"].as_str()?)?;
         let api = document["api_url"].as_str()?;
         let scheme_end = api.find("://")? + 3;
         let path = api[scheme_end..]
@@ -148,7 +148,7 @@ impl Registration {
             "ID": self.id,
             "Name": self.name,
             "Address": host,
-            "Port": port,
+            "Port": port?,
             "Tags": tags,
             "Check": check,
         }))
@@ -168,15 +168,6 @@ fn service_name(scope: &str) -> String {
         }
     }
     name.chars().take(230).collect()
-}
-
-/// Host and port of `postgres://host:port/database`.
-fn host_and_port(url: &str) -> Option<(String, u16)> {
-    let (_, rest) = url.split_once("://")?;
-    let authority = rest.split(['/', '?']).next()?;
-    let authority = authority.rsplit('@').next()?;
-    let (host, port) = authority.rsplit_once(':')?;
-    Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -296,14 +287,5 @@ mod tests {
         registration.done(request);
         assert_eq!(registration.due(&running, TTL), None);
         assert_eq!(registration.due(&document("stopped", "primary"), TTL), None);
-    }
-
-    #[test]
-    fn addresses_of_any_kind() {
-        assert_eq!(
-            host_and_port("postgres://[fd00::1]:5432/postgres"),
-            Some(("fd00::1".to_owned(), 5432))
-        );
-        assert_eq!(host_and_port("nonsense"), None);
     }
 }

@@ -27,7 +27,8 @@ use crate::etcd_hosts;
 use crate::etcd_hosts::preferred;
 use crate::etcd_hosts::schedule::Schedule;
 use crate::etcd_hosts::srv::{self, Srv};
-use crate::http::{Answer, Lines, NoAnswer, Request, Server};
+use crate::http::{Answer, NoAnswer, Request, Server};
+use howdah_support::http::Lines;
 
 /// Converts a failure for callers that treat all failures as "the store could not answer".
 pub(super) fn into_error(failure: Failure) -> DcsError {
@@ -284,8 +285,8 @@ impl Pool {
         };
         let request = self.request(Method::GET, target, None);
         let detail = match node.listen(self.timings.deadline(), &request).await {
-            Ok(lines) if lines.status == 200 => return Ok(lines),
-            Ok(lines) => format!("status {}", lines.status),
+            Ok((200, lines)) => return Ok(lines),
+            Ok((status, _)) => format!("status {status}"),
             Err(no_answer) => no_answer.into_text(),
         };
         self.leave(&node);

@@ -9,6 +9,8 @@ use std::time::Duration;
 use howdah_support::clock;
 use howdah_tls::client::Tls;
 use hyper::Method;
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
@@ -35,6 +37,9 @@ const SERVICES: [(&str, &str); 6] = [
 
 /// The prefix of the services whose targets are etcd's peer URLs. The peers are then asked for the client URLs.
 const PEER_SERVICE_PREFIX: &str = "_etcd-server";
+
+/// The length of the header of a DNS message.
+const HEADER_BYTES: usize = 12;
 
 /// The timeout of one query to a name server or an etcd peer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -158,17 +163,19 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<Target>> {
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(server).await?;
     let id: u16 = rand::random();
-    let question = question(id, name).ok_or_else(|| io::Error::other("not a domain name"))?;
+    let question = question(id, name).map_err(io::Error::other)?;
     socket.send(&question).await?;
     let mut buffer = vec![0; 4096];
     loop {
         let length = socket.recv(&mut buffer).await?;
         let answer = &buffer[..length];
+        let has = |flag| header_buffer::has_flags(answer, flag).unwrap_or(false);
         // Ignore any packet that is not the answer to this query, since it may be forged.
-        if answer.get(..2) == Some(&id.to_be_bytes())
-            && answer.get(2).is_some_and(|flags| flags & 0x80 != 0)
+        if length >= HEADER_BYTES
+            && header_buffer::id(answer) == Ok(id)
+            && has(PacketFlag::RESPONSE)
         {
-            if answer[2] & TRUNCATED != 0 {
+            if has(PacketFlag::TRUNCATION) {
                 return targets(&query_over_tcp(server, &question).await?);
             }
             return targets(answer);
@@ -193,95 +200,35 @@ async fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u
 /// # Errors
 /// Fails if the server reports a failure, refuses, or sends a malformed answer. Another server may still succeed.
 fn targets(answer: &[u8]) -> io::Result<Vec<Target>> {
-    match answer.get(3).map(|flags| flags & 0xf) {
-        Some(0) => records(answer).ok_or_else(|| io::Error::other("malformed answer")),
-        Some(NO_SUCH_NAME) => Ok(Vec::new()),
-        code => Err(io::Error::other(format!("it has failed (code {code:?})"))),
+    let answer = Packet::parse(answer).map_err(io::Error::other)?;
+    if !matches!(answer.rcode(), RCODE::NoError | RCODE::NameError) {
+        return Err(io::Error::other(format!(
+            "it has failed ({:?})",
+            answer.rcode()
+        )));
     }
-}
-
-/// The DNS header flag of an answer that did not fit into the packet.
-const TRUNCATED: u8 = 2;
-const NO_SUCH_NAME: u8 = 3;
-
-const SRV_RECORD: u16 = 33;
-
-fn question(id: u16, name: &str) -> Option<Vec<u8>> {
-    let mut message = id.to_be_bytes().to_vec();
-    // Recursion desired; one question.
-    message.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
-    for label in name.split('.').filter(|label| !label.is_empty()) {
-        message.push(
-            u8::try_from(label.len())
-                .ok()
-                .filter(|length| *length < 64)?,
-        );
-        message.extend(label.as_bytes());
-    }
-    message.push(0);
-    message.extend(SRV_RECORD.to_be_bytes());
-    message.extend([0, 1]);
-    Some(message)
-}
-
-fn records(message: &[u8]) -> Option<Vec<Target>> {
-    let number = |at: usize| {
-        Some(u16::from_be_bytes([
-            *message.get(at)?,
-            *message.get(at + 1)?,
-        ]))
-    };
-    let (questions, answers) = (number(4)?, number(6)?);
-    let mut at = 12;
-    for _ in 0..questions {
-        at = name(message, at)?.1 + 4;
-    }
-    let mut found = Vec::new();
-    for _ in 0..answers {
-        let record = name(message, at)?.1;
-        let kind = number(record)?;
-        let length = usize::from(number(record + 8)?);
-        let data = record + 10;
-        if kind == SRV_RECORD {
-            found.push(Target {
-                priority: number(data)?,
-                weight: std::cmp::Reverse(number(data + 2)?),
-                port: number(data + 4)?,
-                host: name(message, data + 6)?.0,
-            });
-        }
-        at = data + length;
-    }
+    let found = answer
+        .answers
+        .iter()
+        .filter_map(|record| match &record.rdata {
+            RData::SRV(it) => Some(Target {
+                priority: it.priority,
+                weight: std::cmp::Reverse(it.weight),
+                host: it.target.to_string(),
+                port: it.port,
+            }),
+            _ => None,
+        });
     // A single dot as target means that the service does not exist there.
-    found.retain(|target| !target.host.is_empty());
-    Some(found)
+    Ok(found.filter(|target| !target.host.is_empty()).collect())
 }
 
-/// Decodes the domain name at offset `start`. Returns it with the offset of the data that follows it.
-fn name(message: &[u8], start: usize) -> Option<(String, usize)> {
-    let mut labels = Vec::new();
-    let mut at = start;
-    let mut end = None;
-    // Limit the steps, because compression pointers can form a loop.
-    for _ in 0..128 {
-        let length = *message.get(at)?;
-        match length >> 6 {
-            0 if length == 0 => {
-                return Some((labels.join("."), end.unwrap_or(at + 1)));
-            }
-            0 => {
-                let label = message.get(at + 1..at + 1 + usize::from(length))?;
-                labels.push(String::from_utf8_lossy(label).into_owned());
-                at += 1 + usize::from(length);
-            }
-            3 => {
-                end = end.or(Some(at + 2));
-                at = usize::from(u16::from_be_bytes([length & 0x3f, *message.get(at + 1)?]));
-            }
-            _ => return None,
-        }
-    }
-    None
+fn question(id: u16, name: &str) -> simple_dns::Result<Vec<u8>> {
+    let mut query = Packet::new_query(id);
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    let question = Question::new(Name::new(name)?, TYPE::SRV.into(), CLASS::IN.into(), false);
+    query.questions.push(question);
+    query.build_bytes_vec()
 }
 
 #[cfg(test)]
@@ -289,6 +236,9 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+
+    const TRUNCATED: u8 = 2;
+    const NO_SUCH_NAME: u8 = 3;
 
     /// How a name server answers.
     #[derive(Clone, Copy)]
@@ -305,7 +255,9 @@ mod tests {
     fn answer(question: &[u8], known: &str, targets: &[(u16, &str)]) -> Vec<u8> {
         let mut answer = question.to_vec();
         answer[2] |= 0x80;
-        let asked = name(&answer, 12).unwrap().0;
+        let asked = Packet::parse(question).unwrap().questions[0]
+            .qname
+            .to_string();
         if asked != known {
             answer[3] = NO_SUCH_NAME;
             return answer;
@@ -433,10 +385,11 @@ mod tests {
             &endless,
             &[0, 0, 0x80, 0, 0, 0, 0, 9, 0, 0, 0, 0],
         ] {
-            assert_eq!(records(message), None);
+            assert!(targets(message).is_err());
         }
         let long = "x".repeat(64);
-        assert_eq!(question(1, &long), None);
+        assert!(question(1, &long).is_err());
+        assert!(question(1, "_etcd._tcp.my_cluster.example.org.").is_ok());
     }
 
     #[test]

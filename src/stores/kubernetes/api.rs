@@ -13,6 +13,7 @@ use howdah_core::percent;
 use howdah_core::types::Moment;
 use howdah_member::dcs::{DcsError, Timings};
 use howdah_support::clock;
+use howdah_support::http::Lines;
 use hyper::Method;
 use rand::Rng as _;
 use serde_json::Value;
@@ -21,7 +22,7 @@ use tokio::sync::watch;
 use super::access::{Access, Credential};
 use super::object::{Object, version};
 use crate::calls::{RequestKind, SharedTimings};
-use crate::http::{Answer, Lines, NoAnswer, Request, Server};
+use crate::http::{Answer, NoAnswer, Request, Server};
 
 /// The content type of a patch. Null removes a value, and lists without a merge key are replaced.
 const PATCH: &str = "application/strategic-merge-patch+json";
@@ -370,7 +371,7 @@ impl Api {
         let request = self.request(Method::GET, target);
         let deadline = clock::now() + self.attempt(count).max(Duration::from_secs(2));
         match server.listen(deadline, &request).await {
-            Ok(lines) => match lines.status {
+            Ok((status, lines)) => match status {
                 200 => Ok(lines),
                 410 => Err(Failure::Gone),
                 403 => Err(Failure::Forbidden(format!(

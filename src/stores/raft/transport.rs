@@ -32,7 +32,7 @@ use tokio::net::TcpStream;
 
 use self::frames::{FrameReader, FrameWriter, split};
 use self::noise::KeyAgreement;
-use self::proofs::{ProofInput, hex, unhex};
+use self::proofs::{ProofInput, unhex};
 use super::disk::NodeId;
 
 /// The protocol name that opens a connection.
@@ -222,7 +222,7 @@ impl Credentials {
         Introduction {
             protocol: PROTOCOL.to_owned(),
             secured: self.secret.is_some(),
-            nonce: hex(&nonce),
+            nonce: hex::encode(nonce),
             vouches: true,
             token: (self.introduction.token.clone()).filter(|_| self.secret.is_none()),
             ..self.introduction.clone()
@@ -280,7 +280,7 @@ impl Credentials {
         let mut agreement = None;
         if self.secret.is_some() {
             let (begun, message) = KeyAgreement::call()?;
-            mine.agreement = Some(hex(&message));
+            mine.agreement = Some(hex::encode(message));
             agreement = Some(begun);
         }
         let first = writer.greet(&mine).await?;
@@ -363,7 +363,7 @@ impl Credentials {
                     message
                 }
             };
-            mine.agreement = Some(hex(&message));
+            mine.agreement = Some(hex::encode(message));
         }
         let second = writer.greet(&Answer::Introduction(Box::new(mine))).await?;
         let mut session = None;

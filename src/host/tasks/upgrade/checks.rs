@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use howdah_core::cluster::{Cluster, Member, lag};
 use howdah_core::types::{PgState, PgVersion, ReplicationState};
 use howdah_peers::Members;
@@ -212,9 +213,9 @@ async fn check_server(
     let free = tokio::task::spawn_blocking(move || directory::free_space(&data_dir)).await??;
     if free < needed {
         findings.push(blocks(format!(
-            "there is no room beside the data: {} MB are free, and it needs {} MB",
-            free >> 20,
-            needed >> 20
+            "there is no room beside the data: {} are free, and it needs {}",
+            ByteSize(free),
+            ByteSize(needed)
         )));
     }
     let slots = howdah_postgres::upgrade::slots::abandoned(settings, &session).await?;

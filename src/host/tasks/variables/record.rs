@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use howdah_config::Config;
 use howdah_config::changes::Untried;
-use howdah_config::cluster_secret::hexadecimal;
 use howdah_config::secrets::COPY_DIR;
 use howdah_config::superusers::is_password;
 use howdah_core::secret::Secret;
@@ -32,7 +31,7 @@ pub(super) struct Login {
 
 /// Released versions have recorded a password in this form.
 fn as_ascii(password: &Secret) -> String {
-    hexadecimal(password.expose().as_bytes())
+    hex::encode(password.expose().as_bytes())
 }
 
 impl Login {

@@ -33,7 +33,7 @@ impl ProofInput<'_> {
         answer: &str,
     ) -> io::Result<(Session, String)> {
         let (common, proof) = agreement.prove(&unhex(answer)?, &self.preshared_key()?)?;
-        Ok((Session::agreed(common)?, hex(&proof)))
+        Ok((Session::agreed(common)?, hex::encode(proof)))
     }
 
     /// Verifies the caller's proof and returns the session.
@@ -65,7 +65,7 @@ impl Session {
 
     /// Returns the callee's proof that it has derived the same session as the caller.
     pub(super) fn proof(&self) -> io::Result<String> {
-        Ok(hex(&derive(&self.0, CALLEES_PROOF, &[])?))
+        Ok(hex::encode(derive(&self.0, CALLEES_PROOF, &[])?))
     }
 
     /// Verifies the callee's proof.
@@ -93,23 +93,6 @@ fn derive(key: &[u8], label: &str, parts: &[&[u8]]) -> io::Result<[u8; 32]> {
     Ok(mac(key, &all)?.finalize().into_bytes().into())
 }
 
-/// Encodes bytes as hexadecimal text.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
-
-/// Decodes hexadecimal text.
-///
-/// # Errors
-/// Returns `InvalidData` unless the text consists of pairs of hexadecimal digits.
 pub(super) fn unhex(text: &str) -> io::Result<Vec<u8>> {
-    let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
-    let bytes = digits.and_then(|digits| {
-        let pairs = digits.chunks(2).map(|pair| match pair {
-            [high, low] => u8::try_from(high * 16 + low).ok(),
-            _ => None,
-        });
-        pairs.collect()
-    });
-    bytes.ok_or_else(|| invalid("not bytes in hexadecimal digits"))
+    hex::decode(text).map_err(|_| invalid("not bytes in hexadecimal digits"))
 }

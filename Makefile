@@ -10,8 +10,8 @@ export PG_MAJOR
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-binary: ## Build the release binary, target/release/howdah, for any Linux with glibc 2.31 or later
-	@older=$$(docker/glibc.sh $(FOR_IMAGE)) && HOWDAH_GLIBC="$$older" cargo build --release --locked --bin howdah
+binary: ## Build the release binary, target/release/howdah, for any Linux with glibc 2.31 or later; PROFILE=published builds the smaller target/published/howdah
+	@older=$$(docker/glibc.sh $(FOR_IMAGE)) && HOWDAH_GLIBC="$$older" cargo build --profile $(or $(PROFILE),release) --locked --bin howdah
 
 deb: binary ## Build a Debian package of the release binary
 	@debian/build.sh

@@ -12,6 +12,8 @@ if [ "$(uname -s)" != Linux ] || ! command -v cargo >/dev/null; then
     exit 1
 fi
 mkdir -p "$logs"
+# shellcheck source=tests/compiler.sh
+. tests/compiler.sh
 
 # step NAME TEXT COMMAND…: says TEXT, and runs the command with its output in the log NAME.
 step() {
@@ -26,7 +28,8 @@ step() {
 
 compile() {
     older=$(docker/glibc.sh "$major") || return
-    cargo rustc --locked --package howdah --bin howdah -- -C strip=debuginfo ${older:+-C "link-arg=-B$older" -C "link-arg=-L$older"}
+    # There are no examples. Asking for them selects the features of the tests' libraries, so `make test` reuses all that is compiled here.
+    HOWDAH_GLIBC=$older linting cargo build --locked --bin howdah --examples
 }
 
 servers() {

@@ -29,8 +29,8 @@ elif [ -n "${CI:-}" ]; then
     echo "the tests of $GATE, and SLICE=$SLICE of the others"
 fi
 
-# An unedited checkout is usually compiled only once, so do not write incremental compilation data for it. Cargo creates that directory either way.
-[ -n "$(ls target/debug/incremental 2>/dev/null; git status --porcelain 2>/dev/null)" ] || export CARGO_INCREMENTAL=0
+# shellcheck source=tests/compiler.sh
+. tests/compiler.sh
 export HOWDAH_TEST_RUN=${HOWDAH_TEST_RUN:-run$$}
 label=howdah.test=$HOWDAH_TEST_RUN
 # shellcheck source=tests/tier.sh
@@ -212,12 +212,12 @@ kubernetes() {
 
 # Compiles the simulator, which needs only the decision core.
 simulator() {
-    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh cargo test --locked --profile sim --package howdah-sim --no-run
+    linting cargo test --locked --profile sim --package howdah-sim --no-run
 }
 
 sim() {
     ended simulator && ! grep -q '^warning' "$logs/beside-simulator.log" || return 1
-    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh make --no-print-directory sim SEEDS="${HOWDAH_SIM_SEEDS:-10000}"
+    linting make --no-print-directory sim SEEDS="${HOWDAH_SIM_SEEDS:-10000}"
 }
 
 # do_beside JOB…: runs the jobs in order in the background, at the lowest priority unless NICE is set. Each writes a log and a status file.
@@ -271,7 +271,7 @@ compile() {
     [ -n "$targets" ] || return 0
     cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" >"$logs/packages.json" || return 1
     # shellcheck disable=SC2086  # a list
-    RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh cargo-nextest nextest list --locked $targets --list-type binaries-only --message-format json \
+    linting cargo-nextest nextest list --locked $targets --list-type binaries-only --message-format json \
         >"$logs/binaries.json"
 }
 
@@ -329,7 +329,7 @@ export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}
 export TIERS=${TIERS:-} E2E_THREADS=${E2E_THREADS:-}
 [ -n "$TIERS" ] || unset TIERS
 [ -n "$E2E_THREADS" ] || unset E2E_THREADS
-export -f wanted is_thorough selected missing packages bases fetch last_release majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
+export -f linting wanted is_thorough selected missing packages bases fetch last_release majors servers form image kubernetes simulator sim ended program_of tests_of dcs agent archive interop e2e demo chaos kubelet
 
 NICE=0 do_beside packages
 if wanted archive e2e chaos demo kubelet; then

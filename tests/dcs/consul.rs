@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use howdah_config::{Consul as Settings, DcsSection, TlsFiles};
-use howdah_core::types::MemberName;
 use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Write};
 use howdah_stores::Store;
 use howdah_stores::consul::{Consul as Handle, connect};
@@ -20,15 +19,15 @@ use tokio::time::Instant;
 use crate::consul_server::{Consul, MASTER};
 use crate::disk::HungDisk;
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate,
+    Backend, Case, Cut, Ensemble, Harness, RETRY, TTL, acquired, document, done, eventually,
+    identity, latest, name, own, refused, rejects_certificate,
 };
 use crate::proxy::{Proxies, Proxy};
+use crate::restarts::{
+    Restartable, history_begins_anew, restart_amid_an_election, restarted_server,
+};
 use crate::server::Certificates;
 use crate::wall_clock::{self, ClockCheck};
-
-const TTL: Duration = Duration::from_secs(4);
-const RETRY: Duration = Duration::from_secs(3);
 
 /// The whole suite on one server.
 pub(crate) struct OneServer {
@@ -90,9 +89,9 @@ impl Backend for OneServer {
             python_holds_and_lets_go,
             a_lock_delay_is_waited_for,
             too_short_a_session_is_made_longer,
-            restarted_server,
-            restart_amid_an_election,
-            history_begins_anew,
+            restarted_server::<LoneServer>,
+            restart_amid_an_election::<LoneServer>,
+            history_begins_anew::<LoneServer>,
             services_follow_the_member,
             a_service_that_fails_does_not_hold_up_the_member,
             a_reload_changes_token_and_services,
@@ -126,16 +125,6 @@ fn settings(consul: &Consul) -> Settings {
     }
 }
 
-fn identity(name: &str, base: &str) -> Identity {
-    Identity {
-        name: MemberName::new(name).ok(),
-        base: base.to_owned(),
-        group: None,
-        ttl: TTL,
-        retry_timeout: RETRY,
-    }
-}
-
 fn open(name: &str, settings: &Settings) -> Arc<Handle> {
     connect(&identity(name, "/service/demo"), settings, "demo").unwrap()
 }
@@ -154,14 +143,6 @@ impl ConsulHarness {
 
 #[async_trait(?Send)]
 impl Harness for ConsulHarness {
-    fn ttl(&self) -> Duration {
-        TTL
-    }
-
-    fn retry_timeout(&self) -> Duration {
-        RETRY
-    }
-
     fn too_large(&self) -> Option<(usize, &'static str)> {
         Some((530_000, "524288"))
     }
@@ -446,75 +427,41 @@ async fn a_lease_with_health_checks_may_end_early() -> Outcome {
     Ok(())
 }
 
-async fn restarted_server() -> Outcome {
-    let consul = server().await?;
-    let store: Store = open("a", &settings(&consul));
-    done(store.put_member(&document(1)).await)?;
-    let lease = acquired(&store).await?;
-    consul.kill();
-    ensure!(matches!(store.renew(&lease).await, Write::Unknown(_)));
-    let error = latest(&store).await.err().context("read from nobody")?;
-    ensure!(
-        format!("{error:#}").contains(&consul.address()),
-        "{error:#}"
-    );
-    consul.run()?;
-    consul.ready().await?;
-    // A restarted server gives every session its full `ttl` again.
-    eventually("renewal", async || {
-        matches!(store.renew(&lease).await, Write::Done(())).then_some(())
-    })
-    .await?;
-    let mut changes = store.changes();
-    changes.borrow_and_update();
-    consul
-        .ask("PUT", "/v1/kv/service/demo/config", "{}")
-        .await?;
-    tokio::time::timeout(Duration::from_secs(15), changes.changed()).await??;
-    eventually("the new config", async || {
-        store.load(Freshness::Recent).await.ok()?.config
-    })
-    .await?;
-    Ok(())
-}
+struct LoneServer(Consul);
 
-/// The server is killed and restarted during an election.
-async fn restart_amid_an_election() -> Outcome {
-    let server = server().await?;
-    let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server)) });
-    one_leads(contenders, RETRY, async {
-        server.kill();
-        server.run()?;
-        server.ready().await
-    })
-    .await
-}
-
-/// The server restarts without its data, so its indexes start over.
-async fn history_begins_anew() -> Outcome {
-    let consul = server().await?;
-    let store: Store = open("a", &settings(&consul));
-    for _ in 0..20 {
-        done(store.put(Document::Config, "{}", Expect::Anything).await)?;
+impl Restartable for LoneServer {
+    async fn started() -> anyhow::Result<Self> {
+        server().await.map(Self)
     }
-    let lease = acquired(&store).await?;
-    consul.kill();
-    consul.wipe()?;
-    consul.run()?;
-    consul.ready().await?;
-    let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
-    ensure!(
-        cluster == howdah_core::cluster::Cluster::default(),
-        "{cluster:?}"
-    );
-    refused(store.renew(&lease).await)?;
-    done(store.put_member(&document(1)).await)?;
-    acquired(&store).await?;
-    eventually("a recent read", async || {
-        let cluster = store.load(Freshness::Recent).await.ok()?;
-        cluster.is_led_by(&name("a")).then_some(())
-    })
-    .await
+
+    fn store(&self, name: &str) -> Store {
+        open(name, &settings(&self.0))
+    }
+
+    fn client_address(&self) -> String {
+        self.0.address()
+    }
+
+    fn kill_it(&self) {
+        self.0.kill();
+    }
+
+    fn wipe_it(&self) -> Outcome {
+        self.0.wipe()?;
+        Ok(())
+    }
+
+    async fn revive(&self) -> Outcome {
+        self.0.run()?;
+        self.0.ready().await
+    }
+
+    async fn put_config(&self) -> Outcome {
+        self.0
+            .ask("PUT", "/v1/kv/service/demo/config", "{}")
+            .await?;
+        Ok(())
+    }
 }
 
 async fn services_follow_the_member() -> Outcome {

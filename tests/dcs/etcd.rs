@@ -11,7 +11,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use howdah_config::{DcsSection, Etcd as Settings, TlsFiles};
-use howdah_core::types::MemberName;
 use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Write};
 use howdah_stores::etcd::{Etcd as Handle, connect};
 use howdah_stores::{Backend as _, Store};
@@ -21,15 +20,15 @@ use tokio::net::TcpStream;
 
 use crate::etcd_server::{Etcd, Options};
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate, reloaded,
+    Backend, Case, Cut, Ensemble, Harness, RETRY, TTL, acquired, document, done, eventually,
+    identity, latest, name, own, refused, rejects_certificate, reloaded,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
+use crate::restarts::{
+    Restartable, history_begins_anew, restart_amid_an_election, restarted_server,
+};
 use crate::server::Certificates;
 use crate::wall_clock::{self, ClockCheck, DAY};
-
-const TTL: Duration = Duration::from_secs(4);
-const RETRY: Duration = Duration::from_secs(3);
 
 /// The whole suite on one server.
 pub(crate) struct OneNode {
@@ -144,9 +143,9 @@ impl Backend for OneNode {
         let mut cases = own![
             what_python_nodes_see,
             python_holds_and_lets_go,
-            restarted_server,
-            restart_amid_an_election,
-            history_begins_anew,
+            restarted_server::<LoneServer>,
+            restart_amid_an_election::<LoneServer>,
+            history_begins_anew::<LoneServer>,
             black_holed_server,
             server_after_server_fails,
             servers_are_discovered,
@@ -173,16 +172,6 @@ fn settings(etcd: &Etcd) -> Settings {
     }
 }
 
-fn identity(name: &str, base: &str) -> Identity {
-    Identity {
-        name: MemberName::new(name).ok(),
-        base: base.to_owned(),
-        group: None,
-        ttl: TTL,
-        retry_timeout: RETRY,
-    }
-}
-
 fn open(name: &str, settings: &Settings) -> Arc<Handle> {
     connect(&identity(name, "/service/demo"), settings).unwrap()
 }
@@ -201,14 +190,6 @@ impl EtcdHarness {
 
 #[async_trait(?Send)]
 impl Harness for EtcdHarness {
-    fn ttl(&self) -> Duration {
-        TTL
-    }
-
-    fn retry_timeout(&self) -> Duration {
-        RETRY
-    }
-
     fn has_sessions(&self) -> bool {
         false
     }
@@ -348,70 +329,41 @@ async fn python_holds_and_lets_go() -> Outcome {
     done(store.renew(&lease).await)
 }
 
-async fn restarted_server() -> Outcome {
-    let etcd = nodes(1).await?;
-    let store: Store = open("a", &settings(&etcd));
-    store.set_timings(Duration::from_secs(30), RETRY);
-    done(store.put_member(&document(1)).await)?;
-    let lease = acquired(&store).await?;
-    etcd.kill(0);
-    ensure!(matches!(store.renew(&lease).await, Write::Unknown(_)));
-    let error = latest(&store).await.err().context("read from nobody")?;
-    ensure!(format!("{error:#}").contains(&etcd.address(0)), "{error:#}");
-    etcd.run(0)?;
-    etcd.ready().await?;
-    eventually("renewal", async || {
-        matches!(store.renew(&lease).await, Write::Done(())).then_some(())
-    })
-    .await?;
-    let mut changes = store.changes();
-    changes.borrow_and_update();
-    ask(&etcd, "PUT", "/v2/keys/service/demo/config", "value={}").await?;
-    tokio::time::timeout(Duration::from_secs(15), changes.changed()).await??;
-    eventually("the new config", async || {
-        store.load(Freshness::Recent).await.ok()?.config
-    })
-    .await?;
-    Ok(())
-}
+struct LoneServer(Etcd);
 
-/// The server is killed and restarted during an election.
-async fn restart_amid_an_election() -> Outcome {
-    let server = nodes(1).await?;
-    let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server)) });
-    one_leads(contenders, RETRY, async {
-        server.kill(0);
-        server.run(0)?;
-        server.ready().await
-    })
-    .await
-}
+impl Restartable for LoneServer {
+    const RESTART_TTL: Option<Duration> = Some(Duration::from_secs(30));
 
-/// The server restarts without its data, so its indexes start over.
-async fn history_begins_anew() -> Outcome {
-    let etcd = nodes(1).await?;
-    let store: Store = open("a", &settings(&etcd));
-    for _ in 0..20 {
-        done(store.put(Document::Config, "{}", Expect::Anything).await)?;
+    async fn started() -> anyhow::Result<Self> {
+        nodes(1).await.map(Self)
     }
-    let lease = acquired(&store).await?;
-    etcd.kill(0);
-    etcd.wipe(0);
-    etcd.run(0)?;
-    etcd.ready().await?;
-    let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
-    ensure!(
-        cluster == howdah_core::cluster::Cluster::default(),
-        "{cluster:?}"
-    );
-    refused(store.renew(&lease).await)?;
-    done(store.put_member(&document(1)).await)?;
-    acquired(&store).await?;
-    eventually("a recent read", async || {
-        let cluster = store.load(Freshness::Recent).await.ok()?;
-        cluster.is_led_by(&name("a")).then_some(())
-    })
-    .await
+
+    fn store(&self, name: &str) -> Store {
+        open(name, &settings(&self.0))
+    }
+
+    fn client_address(&self) -> String {
+        self.0.address(0)
+    }
+
+    fn kill_it(&self) {
+        self.0.kill(0);
+    }
+
+    fn wipe_it(&self) -> Outcome {
+        self.0.wipe(0);
+        Ok(())
+    }
+
+    async fn revive(&self) -> Outcome {
+        self.0.run(0)?;
+        self.0.ready().await
+    }
+
+    async fn put_config(&self) -> Outcome {
+        ask(&self.0, "PUT", "/v2/keys/service/demo/config", "value={}").await?;
+        Ok(())
+    }
 }
 
 /// Each of two addresses in turn silently drops all traffic. Reads, renewals and the watch must continue through the other.

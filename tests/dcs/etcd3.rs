@@ -12,7 +12,6 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_client::{GetOptions, Permission};
 use howdah_config::{Etcd as Settings, TlsFiles};
-use howdah_core::types::MemberName;
 use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Write};
 use howdah_stores::Store;
 use howdah_stores::etcd3::{Etcd3, connect};
@@ -20,10 +19,13 @@ use tokio::time::Instant;
 
 use crate::etcd_server::{Etcd, Options, newer};
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused,
+    Backend, Case, Cut, Ensemble, Harness, RETRY, TTL, acquired, document, done, eventually,
+    identity, latest, name, own, refused,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
+use crate::restarts::{
+    Restartable, history_begins_anew, restart_amid_an_election, restarted_server,
+};
 use crate::server::Certificates;
 use crate::wall_clock::{self, ClockCheck, DAY};
 use access::{
@@ -33,8 +35,6 @@ use access::{
     who_may_not_list_the_servers_goes_on_with_those_it_knows, wrong_password_is_an_error,
 };
 
-const TTL: Duration = Duration::from_secs(4);
-const RETRY: Duration = Duration::from_secs(3);
 const BASE: &str = "/service/demo";
 
 /// The whole suite on one server.
@@ -124,9 +124,9 @@ impl Backend for OneNode {
             what_python_nodes_see,
             python_holds_and_lets_go,
             starts_before_the_store,
-            restarted_server,
-            restart_amid_an_election,
-            history_begins_anew,
+            restarted_server::<LoneServer>,
+            restart_amid_an_election::<LoneServer>,
+            history_begins_anew::<LoneServer>,
             black_holed_server,
             server_after_server_fails,
             servers_are_discovered,
@@ -162,16 +162,6 @@ fn settings(etcd: &Etcd, user: Option<(&str, &str)>) -> Settings {
     }
 }
 
-fn identity(name: &str, base: &str) -> Identity {
-    Identity {
-        name: MemberName::new(name).ok(),
-        base: base.to_owned(),
-        group: None,
-        ttl: TTL,
-        retry_timeout: RETRY,
-    }
-}
-
 fn open(name: &str, settings: &Settings) -> Arc<Etcd3> {
     connect(&identity(name, BASE), settings).unwrap()
 }
@@ -192,14 +182,6 @@ impl EtcdHarness {
 
 #[async_trait(?Send)]
 impl Harness for EtcdHarness {
-    fn ttl(&self) -> Duration {
-        TTL
-    }
-
-    fn retry_timeout(&self) -> Duration {
-        RETRY
-    }
-
     fn too_large(&self) -> Option<(usize, &'static str)> {
         Some((1_600_000, "1572864"))
     }
@@ -509,71 +491,45 @@ async fn starts_before_the_store() -> Outcome {
     Ok(())
 }
 
-async fn restarted_server() -> Outcome {
-    let etcd = nodes(1).await?;
-    let store: Store = open("a", &settings(&etcd, None));
-    done(store.put_member(&document(1)).await)?;
-    let lease = acquired(&store).await?;
-    store.load(Freshness::Recent).await?;
-    etcd.kill(0);
-    ensure!(matches!(store.renew(&lease).await, Write::Unknown(_)));
-    etcd.run(0)?;
-    etcd.ready().await?;
-    // A restarted etcd gives every lease its full `ttl` again.
-    eventually("renewal", async || {
-        matches!(store.renew(&lease).await, Write::Done(())).then_some(())
-    })
-    .await?;
-    let mut changes = store.changes();
-    etcd.admin_of(0)
-        .await?
-        .put("/service/demo/config", "{}", None)
-        .await?;
-    tokio::time::timeout(Duration::from_secs(15), changes.changed()).await??;
-    eventually("the new config", async || {
-        store.load(Freshness::Recent).await.ok()?.config
-    })
-    .await?;
-    Ok(())
-}
+struct LoneServer(Etcd);
 
-/// The server is killed and restarted during an election.
-async fn restart_amid_an_election() -> Outcome {
-    let server = nodes(1).await?;
-    let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server, None)) });
-    one_leads(contenders, RETRY, async {
-        server.kill(0);
-        server.run(0)?;
-        server.ready().await
-    })
-    .await
-}
+impl Restartable for LoneServer {
+    const NAMES_ITS_ADDRESS: bool = false;
 
-/// The server restarts without its data, so its revisions start over, possibly under the same cluster ID.
-async fn history_begins_anew() -> Outcome {
-    let etcd = nodes(1).await?;
-    let store: Store = open("a", &settings(&etcd, None));
-    for _ in 0..20 {
-        done(store.put(Document::Config, "{}", Expect::Anything).await)?;
+    async fn started() -> anyhow::Result<Self> {
+        nodes(1).await.map(Self)
     }
-    let lease = acquired(&store).await?;
-    etcd.kill(0);
-    etcd.wipe(0);
-    etcd.run(0)?;
-    etcd.ready().await?;
-    let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
-    ensure!(
-        cluster == howdah_core::cluster::Cluster::default(),
-        "{cluster:?}"
-    );
-    refused(store.renew(&lease).await)?;
-    done(store.put_member(&document(1)).await)?;
-    acquired(&store).await?;
-    eventually("a recent read", async || {
-        let cluster = store.load(Freshness::Recent).await.ok()?;
-        cluster.is_led_by(&name("a")).then_some(())
-    })
-    .await
+
+    fn store(&self, name: &str) -> Store {
+        open(name, &settings(&self.0, None))
+    }
+
+    fn client_address(&self) -> String {
+        self.0.address(0)
+    }
+
+    fn kill_it(&self) {
+        self.0.kill(0);
+    }
+
+    fn wipe_it(&self) -> Outcome {
+        self.0.wipe(0);
+        Ok(())
+    }
+
+    async fn revive(&self) -> Outcome {
+        self.0.run(0)?;
+        self.0.ready().await
+    }
+
+    async fn put_config(&self) -> Outcome {
+        self.0
+            .admin_of(0)
+            .await?
+            .put("/service/demo/config", "{}", None)
+            .await?;
+        Ok(())
+    }
 }
 
 /// Each of two addresses in turn silently drops all traffic. Reads, renewals and the watch must continue through the other.

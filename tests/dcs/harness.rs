@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use async_trait::async_trait;
 use howdah_core::cluster::{Cluster, Member, wire};
 use howdah_core::types::MemberName;
-use howdah_member::dcs::{Freshness, Lease, Refusal, Write};
+use howdah_member::dcs::{Freshness, Identity, Lease, Refusal, Write};
 use howdah_stores::Store;
 use tokio::sync::watch;
 
@@ -51,10 +51,14 @@ pub(crate) enum Cut {
 #[async_trait(?Send)]
 pub(crate) trait Harness {
     /// The `ttl` that new store handles start with.
-    fn ttl(&self) -> Duration;
+    fn ttl(&self) -> Duration {
+        TTL
+    }
 
     /// The timeout of every store call.
-    fn retry_timeout(&self) -> Duration;
+    fn retry_timeout(&self) -> Duration {
+        RETRY
+    }
 
     /// Whether a member's ephemeral keys all belong to one session.
     fn has_sessions(&self) -> bool {
@@ -176,6 +180,21 @@ pub(crate) struct Case {
     pub(crate) name: &'static str,
     pub(crate) needs: Needs,
     pub(crate) run: Run,
+}
+
+/// The timings that store handles start with.
+pub(crate) const TTL: Duration = Duration::from_secs(4);
+pub(crate) const RETRY: Duration = Duration::from_secs(3);
+
+/// A member of the cluster at `base`, or `ctl` for an empty name.
+pub(crate) fn identity(name: &str, base: &str) -> Identity {
+    Identity {
+        name: MemberName::new(name).ok(),
+        base: base.to_owned(),
+        group: None,
+        ttl: TTL,
+        retry_timeout: RETRY,
+    }
 }
 
 /// The polling interval.
@@ -364,11 +383,11 @@ async fn wins(store: &Store) -> anyhow::Result<Option<Lease>> {
 
 /// Lists the cases that are specific to one store. They ignore the harness and set up their own servers.
 macro_rules! own {
-    ($($case:ident),* $(,)?) => {
+    ($($case:ident $(::<$server:ty>)?),* $(,)?) => {
         vec![$(Case {
             name: stringify!($case),
             needs: $crate::harness::Needs::Nothing,
-            run: |_| Box::pin($case()),
+            run: |_| Box::pin($case$(::<$server>)?()),
         }),*]
     };
 }

@@ -44,6 +44,7 @@ mod proxy;
 #[cfg(feature = "raft")]
 mod raft;
 mod requests;
+mod restarts;
 mod suite;
 mod table;
 mod wall_clock;

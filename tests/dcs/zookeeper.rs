@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use howdah_config::{TlsFiles, Zookeeper as Settings};
-use howdah_core::types::MemberName;
 use howdah_member::dcs::{Dcs, Document, Expect, Freshness, Identity, Refusal, Write};
 use howdah_stores::Store;
 use howdah_stores::zookeeper::{Zookeeper as Handle, connect, exhibitor};
@@ -21,16 +20,16 @@ use tokio::sync::Notify;
 
 use crate::disk::HungDisk;
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
-    one_leads, own, refused, rejects_certificate, unknown,
+    Backend, Case, Cut, Ensemble, Harness, RETRY, TTL, acquired, document, done, eventually,
+    identity, latest, name, own, refused, rejects_certificate, unknown,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
+use crate::restarts::{
+    Restartable, history_begins_anew, restart_amid_an_election, restarted_server,
+};
 use crate::server::Certificates;
 use crate::wall_clock::{self, ClockCheck};
 use crate::zookeeper_server::{RawClient, Zookeeper};
-
-const TTL: Duration = Duration::from_secs(4);
-const RETRY: Duration = Duration::from_secs(3);
 
 /// The whole suite on one server.
 pub(crate) struct OneServer {
@@ -93,9 +92,9 @@ impl Backend for OneServer {
             a_longer_ttl_does_not_hit_another_leader,
             too_short_a_session_is_refused,
             forbidden_write_is_rejected,
-            restarted_server,
-            restart_amid_an_election,
-            history_begins_anew,
+            restarted_server::<LoneServer>,
+            restart_amid_an_election::<LoneServer>,
+            history_begins_anew::<LoneServer>,
             black_holed_server,
             server_after_server_fails,
             a_server_without_a_majority_renews_nothing,
@@ -120,16 +119,6 @@ fn settings(zookeeper: &Zookeeper) -> Settings {
     }
 }
 
-fn identity(name: &str, base: &str) -> Identity {
-    Identity {
-        name: MemberName::new(name).ok(),
-        base: base.to_owned(),
-        group: None,
-        ttl: TTL,
-        retry_timeout: RETRY,
-    }
-}
-
 fn open(name: &str, settings: &Settings) -> Arc<Handle> {
     connect(&identity(name, "/service/demo"), settings).unwrap()
 }
@@ -148,14 +137,6 @@ impl ZookeeperHarness {
 
 #[async_trait(?Send)]
 impl Harness for ZookeeperHarness {
-    fn ttl(&self) -> Duration {
-        TTL
-    }
-
-    fn retry_timeout(&self) -> Duration {
-        RETRY
-    }
-
     fn too_large(&self) -> Option<(usize, &'static str)> {
         Some((1_100_000, "1048575"))
     }
@@ -588,48 +569,43 @@ async fn forbidden_write_is_rejected() -> Outcome {
     Ok(())
 }
 
-async fn restarted_server() -> Outcome {
-    let zookeeper = server().await?;
-    let store: Store = open("a", &settings(&zookeeper));
-    store.set_timings(Duration::from_secs(20), RETRY);
-    done(store.put_member(&document(1)).await)?;
-    let lease = acquired(&store).await?;
-    zookeeper.kill(0);
-    ensure!(matches!(store.renew(&lease).await, Write::Unknown(_)));
-    let error = latest(&store).await.err().context("read from nobody")?;
-    ensure!(
-        format!("{error:#}").contains(&zookeeper.address(0)),
-        "{error:#}"
-    );
-    zookeeper.run(0)?;
-    zookeeper.ready().await?;
-    // A restarted server gives every session its full timeout again.
-    eventually("renewal", async || {
-        matches!(store.renew(&lease).await, Write::Done(())).then_some(())
-    })
-    .await?;
-    let mut changes = store.changes();
-    changes.borrow_and_update();
-    let mut stranger = RawClient::connect(&zookeeper.admin_address()).await?;
-    stranger.put("/service/demo/config", "{}", false).await?;
-    tokio::time::timeout(Duration::from_secs(15), changes.changed()).await??;
-    eventually("the new config", async || {
-        store.load(Freshness::Recent).await.ok()?.config
-    })
-    .await?;
-    Ok(())
-}
+struct LoneServer(Zookeeper);
 
-/// The server is killed and restarted during an election.
-async fn restart_amid_an_election() -> Outcome {
-    let server = server().await?;
-    let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server)) });
-    one_leads(contenders, RETRY, async {
-        server.kill(0);
-        server.run(0)?;
-        server.ready().await
-    })
-    .await
+impl Restartable for LoneServer {
+    const REFUSES_AT_ONCE: bool = false;
+    const RESTART_TTL: Option<Duration> = Some(Duration::from_secs(20));
+
+    async fn started() -> anyhow::Result<Self> {
+        server().await.map(Self)
+    }
+
+    fn store(&self, name: &str) -> Store {
+        open(name, &settings(&self.0))
+    }
+
+    fn client_address(&self) -> String {
+        self.0.address(0)
+    }
+
+    fn kill_it(&self) {
+        self.0.kill(0);
+    }
+
+    fn wipe_it(&self) -> Outcome {
+        self.0.wipe(0)?;
+        Ok(())
+    }
+
+    async fn revive(&self) -> Outcome {
+        self.0.run(0)?;
+        self.0.ready().await
+    }
+
+    async fn put_config(&self) -> Outcome {
+        let mut stranger = RawClient::connect(&self.0.admin_address()).await?;
+        stranger.put("/service/demo/config", "{}", false).await?;
+        Ok(())
+    }
 }
 
 /// ZooKeeper's leader has lost its quorum but has not noticed yet.
@@ -660,36 +636,6 @@ async fn a_server_without_a_majority_renews_nothing() -> Outcome {
     refused?;
     eventually("a renewal", async || {
         matches!(store.renew(&lease).await, Write::Done(())).then_some(())
-    })
-    .await
-}
-
-/// The server restarts without its data, so its transaction IDs start over.
-async fn history_begins_anew() -> Outcome {
-    let zookeeper = server().await?;
-    let store: Store = open("a", &settings(&zookeeper));
-    for _ in 0..20 {
-        done(store.put(Document::Config, "{}", Expect::Anything).await)?;
-    }
-    let lease = acquired(&store).await?;
-    zookeeper.kill(0);
-    zookeeper.wipe(0)?;
-    zookeeper.run(0)?;
-    zookeeper.ready().await?;
-    let cluster = eventually("a read", async || latest(&store).await.ok()).await?;
-    ensure!(
-        cluster == howdah_core::cluster::Cluster::default(),
-        "{cluster:?}"
-    );
-    eventually("the refusal", async || {
-        matches!(store.renew(&lease).await, Write::Refused(_)).then_some(())
-    })
-    .await?;
-    done(store.put_member(&document(1)).await)?;
-    acquired(&store).await?;
-    eventually("a recent read", async || {
-        let cluster = store.load(Freshness::Recent).await.ok()?;
-        cluster.is_led_by(&name("a")).then_some(())
     })
     .await
 }

@@ -12,8 +12,7 @@ use howdah_core::tunables::{Scalar, Tunables};
 use howdah_core::types::MemberName;
 use serde_json::{Map, Value, json};
 
-use super::masking;
-use super::{sites, value};
+use super::{masking, sites, value};
 
 /// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
 pub const CACHE_FILE: &str = "patroni.dynamic.json";

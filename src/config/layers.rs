@@ -12,8 +12,7 @@ use figment::{Figment, Metadata, Profile, Provider};
 use serde_json::{Map, Value};
 
 use super::store_table::STORE_SECTIONS;
-use super::variables;
-use super::{Fault, env, text, yaml};
+use super::{Fault, env, text, variables, yaml};
 
 /// One source of settings.
 #[derive(Clone)]

@@ -15,9 +15,6 @@ pub fn read(path: &Path) -> std::io::Result<String> {
 }
 
 /// Like [`read`], for a stream.
-///
-/// # Errors
-/// As for [`read`].
 pub fn read_from(source: impl Read) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     source.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;

@@ -48,9 +48,6 @@ pub fn parse(text: &str) -> Result<Value, YamlError> {
 }
 
 /// Like [`parse`], and also tells how each key was written.
-///
-/// # Errors
-/// As for [`parse`].
 pub(crate) fn parse_with_keys(text: &str) -> Result<(Value, Vec<Written>), YamlError> {
     // The text may have a byte-order mark if a shell copied a file into a variable.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);

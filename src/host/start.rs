@@ -53,8 +53,7 @@ use super::instance::serving_checks::{CheckSettings, HealthChecker};
 use super::leadership::{duplicate_name, failsafe};
 use super::tasks::variables::Variables;
 use super::tasks::{membership, pooler};
-use super::{Agent, End, Host, Signals};
-use super::{instance, leadership, roll_call};
+use super::{Agent, End, Host, Signals, instance, leadership, roll_call};
 
 /// How long systemd waits for the loop to begin. A member that needs longer waits for other hosts, and systemd would end it again and again.
 const SYSTEMD_PATIENCE: std::time::Duration = std::time::Duration::from_secs(10);

@@ -15,10 +15,9 @@ use rustix::fs::OFlags;
 use rustix::net::RecvFlags;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use super::lifeline;
 use super::message::Message;
 use super::process::ProcessId;
-use super::{GuardError, Init};
+use super::{GuardError, Init, lifeline};
 
 /// The internal variable that tells the agent that its standard input is the guard's pipe. It is not a setting. Its value is init's pid, so that a
 /// copy that a grandchild inherits has no effect.

@@ -161,9 +161,6 @@ fn named_sql(objects: &str) -> String {
 }
 
 /// Records the schema as `source` sees it, which must be in the snapshot of the copy.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn record(source: &Session, local: &Session) -> Result<(), SqlError> {
     // A publication of all tables refuses updates of a table without a key.
     let create = format!(

@@ -110,9 +110,6 @@ pub struct SourceInventory {
 
 impl SourceInventory {
     /// Examines the source for these ways. `wanted` are the databases to copy, or all if it is empty.
-    ///
-    /// # Errors
-    /// The source cannot be queried.
     pub async fn take(
         tools: Tools,
         wanted: &[String],

@@ -29,9 +29,6 @@ pub struct Control(Session);
 
 impl Control {
     /// Takes the move's lock at the source, and ends the session that holds it. The caller limits the wait.
-    ///
-    /// # Errors
-    /// The source cannot be reached.
     pub async fn take(source: &Source, name: &str) -> anyhow::Result<Control> {
         let session = source.session(CONTROL_DATABASE).await?;
         let key = format!("hashtext('{name}') & 2147483647");
@@ -49,9 +46,6 @@ impl Control {
     }
 
     /// Whether the source's address leads to the server of `local`, as it does once the lost source's name has been given to this cluster.
-    ///
-    /// # Errors
-    /// A query fails.
     pub async fn leads_to(&self, local: &Session) -> Result<bool, SqlError> {
         let started = "SELECT pg_postmaster_start_time()";
         Ok(texts(&self.0, started).await? == texts(local, started).await?)
@@ -86,9 +80,6 @@ impl Control {
     }
 
     /// The databases that admit sessions, other than PostgreSQL's own.
-    ///
-    /// # Errors
-    /// The query fails.
     pub(crate) async fn open_databases(&self) -> Result<Vec<String>, SqlError> {
         let open = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname NOT IN ('template0', 'template1', 'postgres')";
         texts(&self.0, open).await
@@ -114,9 +105,6 @@ impl Control {
 }
 
 /// Opens or closes those of the databases that exist, in one transaction.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn allow_connections(
     session: &Session,
     databases: &[String],
@@ -187,9 +175,6 @@ pub async fn check(source: &Session, databases: &[String]) -> anyhow::Result<()>
 }
 
 /// Lists the databases that a physical move has to fence. `postgres` is spared while it is empty, because the source's own agent may need it.
-///
-/// # Errors
-/// The source cannot be reached.
 pub(crate) async fn all_databases(source: &Source) -> anyhow::Result<Vec<String>> {
     let session = source.session("postgres").await?;
     let query = format!(
@@ -201,9 +186,6 @@ pub(crate) async fn all_databases(source: &Source) -> anyhow::Result<Vec<String>
 }
 
 /// Gives the members of a standby cluster a role of their own, which they cannot create in the copy. It has no password at the source.
-///
-/// # Errors
-/// A statement fails.
 pub async fn provide_role(
     source: &Session,
     role: &str,
@@ -223,9 +205,6 @@ pub async fn provide_role(
 }
 
 /// Removes the mark of [`provide_role`] in the promoted copy, where the role is to stay.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn adopt_role(local: &Session) -> Result<(), SqlError> {
     let marked = "SELECT format('COMMENT ON ROLE %I IS NULL;', rolname) FROM pg_roles WHERE starts_with(shobj_description(oid, 'pg_authid'), 'howdah_move')";
     local.execute(&texts(local, marked).await?.concat()).await

@@ -34,9 +34,6 @@ const OF_THE_HOST: [&str; 22] = [
 ];
 
 /// Removes the settings that belong to the source's host from the copy's configuration files.
-///
-/// # Errors
-/// A file cannot be read or written.
 pub(crate) fn forget_host(settings: &Settings) -> anyhow::Result<()> {
     // If an agent has generated postgresql.conf there, this one replaces it.
     let is_generated = settings.data_dir.join("postgresql.base.conf").exists();
@@ -52,9 +49,6 @@ pub(crate) fn forget_host(settings: &Settings) -> anyhow::Result<()> {
 }
 
 /// Removes the TLS settings that `ALTER SYSTEM` has made at the source. They would override this cluster's own.
-///
-/// # Errors
-/// The file cannot be read or written.
 pub(crate) fn forget_certificate(settings: &Settings) -> anyhow::Result<()> {
     forget(&settings.data_dir, "postgresql.auto.conf", &["ssl"])
 }

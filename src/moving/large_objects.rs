@@ -65,9 +65,6 @@ async fn renamed_roles(
 }
 
 /// Makes the local large objects equal to the source's.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn copy_changed(source: &Session, local: &Session) -> Result<(), SqlError> {
     let renamed = renamed_roles(source, local).await?;
     let mut after = 0;

@@ -151,9 +151,6 @@ async fn copy(
 }
 
 /// Copies all relations that the subscription does not carry.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn copy_unstreamed(
     source: &Session,
     origin: Origin,
@@ -166,9 +163,6 @@ pub(crate) async fn copy_unstreamed(
 }
 
 /// Copies the users' rows in the tables of extensions again, which no publication takes.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn copy_of_extensions(
     source: &Session,
     origin: Origin,
@@ -217,9 +211,6 @@ fn stashed(relation: &Relation) -> String {
 }
 
 /// Stashes the unlogged relations under the mark `mark`. Without `keeps`, the work is only rehearsed.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn stash(source: &Session, mark: &str, keeps: bool) -> anyhow::Result<()> {
     let mut statements =
         "BEGIN; SET LOCAL session_replication_role = replica; DROP SCHEMA IF EXISTS howdah_move CASCADE; CREATE SCHEMA howdah_move;".to_owned();
@@ -272,9 +263,6 @@ pub(crate) async fn unstash(local: &Session, owners: &mut Owners) -> anyhow::Res
 }
 
 /// Drops the stash of a move whose name begins with `prefix`.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn remove_stash(source: &Session, prefix: &str) -> Result<(), SqlError> {
     match mark_of(source)
         .await?
@@ -292,9 +280,6 @@ pub(crate) fn mark_sql(mark: &str) -> String {
 }
 
 /// Returns a database's mark, which is empty before the first cutover. Returns `None` if the database has none of a move's objects.
-///
-/// # Errors
-/// The query fails.
 pub(crate) async fn mark_of(session: &Session) -> Result<Option<String>, SqlError> {
     // An ordinary role of the source can make a schema of that name too, whose contents a superuser must not run.
     let query = "SELECT coalesce(obj_description(oid, 'pg_namespace'), '') FROM pg_namespace
@@ -304,9 +289,6 @@ pub(crate) async fn mark_of(session: &Session) -> Result<Option<String>, SqlErro
 
 /// Refreshes the materialized views that are filled at the source. That is left out where row security is suspended, because a view would then get
 /// rows that its owner must not see.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn refresh_views(
     source: &Session,
     local: &Session,

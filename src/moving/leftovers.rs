@@ -5,9 +5,6 @@ use howdah_postgres::{Settings, loader};
 use crate::{late, relations, subscription};
 
 /// Cleans a cluster that was restored from a backup of a move's copy.
-///
-/// # Errors
-/// A connection or a statement fails.
 pub async fn remove(settings: &Settings) -> anyhow::Result<()> {
     for database in open_databases(settings, &settings.database).await? {
         remove_from(settings, &database).await?;

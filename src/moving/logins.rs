@@ -203,9 +203,6 @@ impl<'a> Comparison<'a> {
     }
 
     /// `application` is the role and password that the members' variables give.
-    ///
-    /// # Errors
-    /// A query fails.
     pub(crate) async fn add(
         &mut self,
         pair: &Pair,

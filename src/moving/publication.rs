@@ -83,9 +83,6 @@ pub(crate) async fn create(source: &Session, name: &str) -> anyhow::Result<()> {
 }
 
 /// Lists each table whose identity was changed, with the statement that changes it back. The identity `i` was replaced only if its index was gone.
-///
-/// # Errors
-/// The query fails.
 pub(crate) async fn undoings(
     source: &Session,
     name: &str,

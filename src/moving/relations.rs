@@ -49,9 +49,6 @@ pub(super) fn streaming_sql() -> String {
 }
 
 /// Names the tables whose changes this route's stream does not carry.
-///
-/// # Errors
-/// The query fails.
 pub(crate) async fn unstreamable(session: &Session, route: Route) -> Result<Vec<String>, SqlError> {
     let query = match route {
         Route::Physical => format!(
@@ -146,17 +143,11 @@ impl Relation {
 }
 
 /// Lists the users' tables and sequences, by owner.
-///
-/// # Errors
-/// The query fails.
 pub(crate) async fn list(session: &Session) -> Result<Vec<Relation>, SqlError> {
     list_where(session, IS_USERS).await
 }
 
 /// Lists the tables and sequences in which extensions keep the users' data.
-///
-/// # Errors
-/// The query fails.
 pub(crate) async fn of_extensions(session: &Session) -> Result<Vec<Relation>, SqlError> {
     list_where(
         session,

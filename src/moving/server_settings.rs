@@ -84,9 +84,6 @@ fn kind_of(name: &str, category: &str) -> Kind {
 }
 
 /// Returns the settings by their names in lower case. Only a superuser finds those that PostgreSQL does not list, or that its own session overrides.
-///
-/// # Errors
-/// The source cannot be queried.
 pub(crate) async fn read(tools: &Tools) -> anyhow::Result<BTreeMap<String, Setting>> {
     const LISTED: &str = "SELECT pg_catalog.lower(name), pg_catalog.current_setting(name), setting, boot_val, source, category FROM pg_catalog.pg_settings";
     const WRITTEN: &str = r#"SELECT lower(name), setting FROM pg_file_settings WHERE applied

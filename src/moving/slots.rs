@@ -113,18 +113,12 @@ pub(crate) async fn held(source: &Session, name: &str, limit: u64) -> anyhow::Re
 }
 
 /// Whether the source counts one of the move's streams as a synchronous standby.
-///
-/// # Errors
-/// The query fails.
 pub(crate) async fn confirm_commits(source: &Session, name: &str) -> Result<bool, SqlError> {
     let query = "SELECT FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid WHERE starts_with(slot_name, $1::text) AND sync_state <> 'async'";
     Ok(!source.query(query, &[&name]).await?.is_empty())
 }
 
 /// Drops the slots whose names begin with `prefix`, and ends the sessions that use them. The caller limits the wait.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn remove(source: &Session, prefix: &str) -> Result<(), SqlError> {
     let attempt = format!(
         "SELECT CASE WHEN active THEN pg_terminate_backend(active_pid)::text ELSE pg_drop_replication_slot(slot_name)::text END || ''
@@ -141,9 +135,6 @@ pub(crate) async fn remove(source: &Session, prefix: &str) -> Result<(), SqlErro
 }
 
 /// Makes sure that `member`, the leader, can stream from the physical slot. A source's own failover loses it, and a former leader may still hold it.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn provide_physical(
     source: &Session,
     name: &str,

@@ -105,9 +105,6 @@ impl Source {
 }
 
 /// Opens a session of the local superuser, for which no ordinary trigger fires.
-///
-/// # Errors
-/// The server cannot be reached.
 pub async fn local(settings: &Settings, database: &str) -> anyhow::Result<Session> {
     let target = Target::local(settings)
         .database(database)
@@ -130,9 +127,6 @@ pub(crate) fn prepared(target: Target) -> BoxFuture<'static, Result<Session, Sql
 }
 
 /// Returns the first column of a query's rows.
-///
-/// # Errors
-/// The query fails.
 pub async fn texts(session: &Session, query: &str) -> Result<Vec<String>, SqlError> {
     let rows = session.simple(query).await?.into_iter();
     Ok(rows
@@ -141,18 +135,12 @@ pub async fn texts(session: &Session, query: &str) -> Result<Vec<String>, SqlErr
 }
 
 /// Returns the WAL position that a query selects, or zero if it selects none.
-///
-/// # Errors
-/// The query fails.
 pub async fn position(session: &Session, query: &str) -> anyhow::Result<Lsn> {
     let found = texts(session, query).await?;
     Ok(found.first().map_or(Ok(Lsn::ZERO), |it| it.parse())?)
 }
 
 /// Writes a record to the source's WAL, and returns its position. All commits that were acknowledged before lie before it.
-///
-/// # Errors
-/// The statement fails.
 pub(crate) async fn emit_marker(source: &Session) -> anyhow::Result<Lsn> {
     position(
         source,
@@ -162,9 +150,6 @@ pub(crate) async fn emit_marker(source: &Session) -> anyhow::Result<Lsn> {
 }
 
 /// Waits until the position that `query` selects has reached `wanted`. The caller limits the wait.
-///
-/// # Errors
-/// The query fails.
 pub async fn await_position(session: &Session, query: &str, wanted: Lsn) -> anyhow::Result<()> {
     let mut pause = POLL_INTERVAL;
     while position(session, query).await? < wanted {
@@ -196,9 +181,6 @@ pub(crate) async fn pipe(
 }
 
 /// Ends the local sessions whose locks keep another waiting, other than the move's own. Until the cutover they can only be trying the copy out.
-///
-/// # Errors
-/// The query fails.
 pub(crate) async fn evict_blockers(local: &Session) -> Result<(), SqlError> {
     let end = "SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE application_name <> 'howdah move' AND backend_type IN ('client backend', 'autovacuum worker')

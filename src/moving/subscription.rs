@@ -107,9 +107,6 @@ impl Pair {
     }
 
     /// Prepares a database that was copied in `snapshot` to receive the changes from `start` on. The subscription stays disabled.
-    ///
-    /// # Errors
-    /// A statement fails.
     pub(crate) async fn subscribe(
         &self,
         source: &Source,
@@ -148,9 +145,6 @@ impl Pair {
     }
 
     /// Whether the subscription is enabled, and the source has its slot.
-    ///
-    /// # Errors
-    /// A query fails.
     pub(crate) async fn has_stream(&self) -> Result<bool, SqlError> {
         let slot = texts(
             &self.local,
@@ -162,9 +156,6 @@ impl Pair {
     }
 
     /// Whether the subscription has a worker that has outlasted its first changes. One that fails is started again every few seconds.
-    ///
-    /// # Errors
-    /// The query fails.
     pub(crate) async fn is_receiving(&self) -> Result<bool, SqlError> {
         let query = format!(
             "SELECT 1 FROM pg_stat_subscription JOIN pg_stat_activity USING (pid)
@@ -226,9 +217,6 @@ impl Pair {
     }
 
     /// Writes into the data how far the changes have been applied, and returns that position. A member that has this commit has those changes too.
-    ///
-    /// # Errors
-    /// A statement fails.
     pub(crate) async fn note_progress(&self) -> anyhow::Result<Lsn> {
         // A stream that is behind gets no keepalive, but its origin moves with each commit.
         let origin = format!("SELECT pg_replication_origin_progress('pg_' || s.oid, false) {OURS}");
@@ -240,9 +228,6 @@ impl Pair {
     }
 
     /// Lets the source forget the changes before `applied`.
-    ///
-    /// # Errors
-    /// The statement fails.
     pub(crate) async fn advance_anchor(
         &self,
         name: &str,
@@ -267,9 +252,6 @@ pub(crate) async fn disable(local: &Session) -> Result<(), SqlError> {
 }
 
 /// Drops the subscription if there is one, and leaves its slot to [`slots::remove`].
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn remove(local: &Session) -> Result<(), SqlError> {
     if texts(local, &format!("SELECT 1 {OURS}")).await?.is_empty() {
         return Ok(());

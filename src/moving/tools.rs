@@ -97,9 +97,6 @@ impl Tools {
     }
 
     /// Runs a query at the source and returns its rows.
-    ///
-    /// # Errors
-    /// The connection or the query fails.
     pub async fn rows(&self, database: &str, query: &str) -> anyhow::Result<Vec<Vec<String>>> {
         Ok(fields(&self.records(database, query).await?))
     }
@@ -124,9 +121,6 @@ impl Tools {
     }
 
     /// Like [`Tools::rows`], for a query with one column.
-    ///
-    /// # Errors
-    /// The connection or the query fails.
     pub async fn column(&self, database: &str, query: &str) -> anyhow::Result<Vec<String>> {
         Ok(self.rows(database, query).await?.concat())
     }

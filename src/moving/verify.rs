@@ -22,9 +22,6 @@ const ATTEMPTS: u32 = 40;
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits until all that the source has acknowledged so far has been applied. The caller limits the wait.
-///
-/// # Errors
-/// A statement fails.
 pub(crate) async fn catch_up(pair: &Pair) -> anyhow::Result<()> {
     await_position(&pair.local, APPLIED_SQL, emit_marker(&pair.source).await?).await
 }

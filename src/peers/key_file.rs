@@ -71,9 +71,6 @@ impl KnownCallers {
     }
 
     /// Writes the file. It blocks.
-    ///
-    /// # Errors
-    /// The data directory cannot be written.
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
         let without_key = self.without_key.iter();
         let kept = json!({

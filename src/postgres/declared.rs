@@ -167,9 +167,6 @@ async fn connect(target: &Target, occasion: Occasion) -> Result<Session, SqlErro
 }
 
 /// This member's list, with fingerprints by the local server's key.
-///
-/// # Errors
-/// The server cannot be queried.
 pub async fn own_list(
     settings: &Settings,
     declared: Arc<Declared>,

@@ -292,9 +292,6 @@ pub fn is_standby(data_dir: &Path) -> bool {
 }
 
 /// Durably writes the marker file which says that we are filling or deleting the directory. The directory must exist.
-///
-/// # Errors
-/// The marker could not be written.
 pub fn mark_incomplete(data_dir: &Path, filling: FillMethod) -> Result<(), FileError> {
     let path = data_dir.join(INCOMPLETE_MARKER);
     match disk::write(&path, filling.word()) {
@@ -396,9 +393,6 @@ pub fn check_major(data_dir: &Path, programs: PgVersion) -> Result<(), Directory
 }
 
 /// Bytes free for this user on the file system of `path` (or of its nearest existing parent).
-///
-/// # Errors
-/// The file system could not be queried.
 pub fn free_space(path: &Path) -> io::Result<u64> {
     let existing = path
         .ancestors()

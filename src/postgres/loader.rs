@@ -28,8 +28,7 @@ use crate::Settings;
 use crate::creation::provision;
 use crate::process::binaries;
 use crate::sql::search_path::OwnSearchPath;
-use crate::sql::session_settings;
-use crate::sql::{Session, SqlError, quote_identifier};
+use crate::sql::{Session, SqlError, quote_identifier, session_settings};
 
 /// Returns [`Dump::links`] on the source.
 pub const LINKS_SQL: &str = "SELECT inhrelid, inhparent FROM pg_catalog.pg_inherits UNION ALL SELECT oid, tgfoid FROM pg_catalog.pg_trigger";
@@ -382,9 +381,6 @@ pub async fn delegate(settings: &Settings, database: &str, owner: &str) -> anyho
 }
 
 /// Removes the roles of loads that were interrupted. One that has privileges in another database stays, but cannot log in.
-///
-/// # Errors
-/// The roles cannot be listed.
 pub async fn remove_leftover_roles(session: &Session) -> Result<(), SqlError> {
     let query = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolname ~ ('^' || $1::text || '[0-9a-f]{8}$')";
     for row in session.query(query, &[&role::PREFIX]).await? {

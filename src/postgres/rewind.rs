@@ -15,11 +15,10 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use self::own_wal::OwnWal;
-use super::Settings;
 use super::client::secrets_for_tool;
-use super::control;
 use super::files::conninfo::{Conninfo, Upstream};
 use super::sql::{SqlError, Target};
+use super::{Settings, control};
 use crate::creation::clone::Progress;
 use crate::directory::{self, membership, unusable};
 use crate::files::options::{self, FORBIDDEN_REWIND, OptionProblem};
@@ -139,9 +138,6 @@ pub async fn run(
 }
 
 /// Like [`run`], and keeps `progress` up to date.
-///
-/// # Errors
-/// Fails like [`run`].
 pub(crate) async fn run_reporting(
     request: &RewindRequest<'_>,
     progress: &Progress,

@@ -28,10 +28,9 @@ use crate::Settings;
 use crate::control::{self, ControlData, ControlError};
 use crate::directory::exchange::{ExchangeError, Replacement};
 use crate::directory::{Removal, disk, remove, with_suffix};
-use crate::files::introspect;
 use crate::files::params::Parameters;
-use crate::files::render;
 use crate::files::write::FileError;
+use crate::files::{introspect, render};
 use crate::process::binaries::{self, ToolError, ToolOutput};
 use crate::process::output::in_message;
 use crate::process::{self, Process};
@@ -161,9 +160,6 @@ pub async fn abandon(data_dir: &Path) -> Result<(), FileError> {
 }
 
 /// Removes the old data directory and the working directory, once the upgraded data are in use.
-///
-/// # Errors
-/// A directory could not be removed.
 pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
     let _settled = Replacement::Upgrade.settle(data_dir)?;
     if marks::is_unused(data_dir) {
@@ -438,9 +434,6 @@ impl Prepared {
     }
 
     /// Creates logical slots in the linked directory. That touches no table, so the old directory stays usable.
-    ///
-    /// # Errors
-    /// A slot could not be created.
     pub async fn create_slots(
         &self,
         settings: &Settings,

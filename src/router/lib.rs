@@ -118,9 +118,6 @@ pub fn beside_agent(path: Option<&Path>, environment: &dyn Environment) -> anyho
 
 /// `howdah router`: runs a router without a member until it is told to stop. It finds the cluster as `patronictl` does, or through the REST API of the
 /// configured members.
-///
-/// # Errors
-/// Fails like [`beside_agent`].
 pub fn alone(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
     let loaded = Config::load_for(Purpose::Router, path, environment)?;
     let config = loaded.config.clone();

@@ -39,9 +39,6 @@ impl NoteFiles {
     }
 
     /// Overwrites the time in place, so that a power cut leaves the old one or the new one, and a full disk takes it too.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn note_serving(&self, at: WallTime) -> io::Result<()> {
         let mut file = OpenOptions::new()
             .write(true)
@@ -76,9 +73,6 @@ impl NoteFiles {
     }
 
     /// Asks a waiting member to give up the store with this identity.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
     pub fn request_rejoin(&self, identity: &str) -> io::Result<()> {
         self.request(REJOIN_REQUEST, identity)
     }

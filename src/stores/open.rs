@@ -41,9 +41,6 @@ pub async fn open(config: &Config, identity: Identity) -> anyhow::Result<Store> 
 }
 
 /// Opens the configured store without starting a node of the embedded store, as the command line does.
-///
-/// # Errors
-/// See [`open`].
 pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store> {
     match &config.dcs {
         #[cfg(feature = "consul")]

@@ -144,25 +144,16 @@ impl StoreDisk {
     }
 
     /// What the node holds, and the cluster below `prefix` in it. The node may be running.
-    ///
-    /// # Errors
-    /// The directory is damaged or cannot be read.
     pub fn peek(&self, prefix: &str) -> std::io::Result<(Option<StoreCopy>, Cluster)> {
         stored::peek(&self.section.data_dir, prefix)
     }
 
     /// Renames the stopped node's directory, and returns its new name.
-    ///
-    /// # Errors
-    /// The directory is in use or cannot be renamed.
     pub fn set_aside(&self) -> anyhow::Result<PathBuf> {
         stored::set_aside(&self.section.data_dir)
     }
 
     /// Asks the node to become the only voter of a new store with the same settings.
-    ///
-    /// # Errors
-    /// The directory cannot be written.
     pub fn request_alone(&self, request: &AloneRequest) -> std::io::Result<()> {
         stored::request_alone(&self.section.data_dir, request)
     }

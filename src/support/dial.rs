@@ -69,9 +69,6 @@ pub fn connect(
 }
 
 /// Like [`dial`], but a server on this host sees the connection come from loopback, whichever of the host's addresses it listens on.
-///
-/// # Errors
-/// See [`dial`].
 pub async fn dial_as_local(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
     let stream = dial(host, port, time_limit).await?;
     let server = stream.peer_addr()?;

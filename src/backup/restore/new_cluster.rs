@@ -30,9 +30,8 @@ use crate::gate;
 use crate::options::{Address, WorkDirectory};
 use crate::pgbackrest;
 use crate::repository::scan::ClusterFacts;
-use crate::restore::choice;
 use crate::restore::source::{self, Found};
-use crate::restore::{end_of_archive, half_dropped};
+use crate::restore::{choice, end_of_archive, half_dropped};
 
 /// The cluster that a member is about to create.
 pub struct NewCluster<'a> {

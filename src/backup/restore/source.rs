@@ -13,10 +13,9 @@ use super::undo::Undo;
 use crate::options::Address;
 use crate::pgbackrest::ProgramError;
 use crate::repository::history_cache::Histories;
-use crate::repository::restore_dates;
-use crate::repository::saved_configuration;
 use crate::repository::scan::{ClusterFacts, read_inventory};
 use crate::repository::wal_archive::WalArchive;
+use crate::repository::{restore_dates, saved_configuration};
 use crate::restore::choice::{self, Unreachable};
 use crate::target_timeline::{self, Followed};
 

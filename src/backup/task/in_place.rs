@@ -29,8 +29,7 @@ use howdah_view::backups::timelines;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use super::BackupWorker;
-use super::role;
+use super::{BackupWorker, role};
 use crate::Host;
 use crate::options::{Address, WorkDirectory};
 use crate::repository::scan::ClusterFacts;

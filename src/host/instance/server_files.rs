@@ -16,9 +16,8 @@ use serde_json::{Value, json};
 
 use super::arguments::{self, Arguments};
 use super::effective::Effective;
-use super::extensions;
-use super::keepalives;
 use super::plan::StartAs;
+use super::{extensions, keepalives};
 use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
 
 /// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.

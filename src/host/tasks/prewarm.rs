@@ -65,9 +65,6 @@ pub(in crate::host) fn successors(
 }
 
 /// Warms the standbys with at most `rate` disk reads per second each. Returns how long the list took to make.
-///
-/// # Errors
-/// The buffers cannot be listed.
 pub(in crate::host) async fn warm(
     settings: &Settings,
     successors: &[Successor],

@@ -21,15 +21,13 @@ use tokio_postgres::Client;
 use crate::client::{secrets_for_tool, service_for_tool};
 use crate::directory::{self, DirectoryError, FillMethod, Removal};
 use crate::files::conninfo::{Conninfo, Upstream};
-use crate::files::introspect;
-use crate::files::locales;
 use crate::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
 use crate::files::write::{FileError, ManagedFiles, place_bytes, write_member_passwords};
+use crate::files::{introspect, locales};
 use crate::process::binaries::{self, ChildKind, ToolError};
 use crate::process::hooks::{self, HookError};
 use crate::process::output::in_message;
-use crate::sql::{SqlError, operating_system_user};
-use crate::sql::{quote_identifier, quote_literal};
+use crate::sql::{SqlError, operating_system_user, quote_identifier, quote_literal};
 use crate::{Credentials, Settings};
 
 /// Why a bootstrap failed.
@@ -175,9 +173,6 @@ fn mentions(arguments: &[String], names: &[&str]) -> bool {
 /// The `local` lines among `own` are moved before these, because the first matching line decides.
 ///
 /// Does nothing if this process's user has no name, because PostgreSQL could not identify that user.
-///
-/// # Errors
-/// A file could not be read or written.
 pub fn identify_local_users(
     settings: &Settings,
     version: PgVersion,
@@ -328,9 +323,6 @@ impl Drop for PasswordFile {
 }
 
 /// Appends `bootstrap.pg_hba` to the file that initdb created (§7.2). Call it only if neither `parameters.hba_file` nor `postgresql.pg_hba` is set.
-///
-/// # Errors
-/// The file could not be read or written.
 pub fn append_hba(settings: &Settings, lines: &[String]) -> Result<(), FileError> {
     if lines.is_empty() {
         return Ok(());
@@ -412,9 +404,6 @@ pub async fn create_users(
 }
 
 /// Sets up the superuser with its password. This comes before the post_bootstrap command, which connects as the superuser.
-///
-/// # Errors
-/// The statement failed.
 pub async fn create_superuser(client: &Client, settings: &Settings) -> Result<(), BootstrapError> {
     let superuser = &settings.superuser;
     match (&superuser.username, &superuser.password) {

@@ -20,9 +20,8 @@ use crate::directory::{self, Contents, DirectoryError, FillMethod, Removal};
 use crate::files::conninfo::Conninfo;
 use crate::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
 use crate::files::write::{FileError, write_member_passwords};
-use crate::process::binaries;
-use crate::process::hooks;
 use crate::process::output::in_message;
+use crate::process::{binaries, hooks};
 use crate::sql::Target;
 use crate::{Settings, control};
 

@@ -35,9 +35,6 @@ pub struct PrivateServer {
 
 impl PrivateServer {
     /// Prepares a server that listens only on a socket in a private directory, so that not even `pg_isready` in the container reports it as ready.
-    ///
-    /// # Errors
-    /// The directory or the access file in it cannot be created.
     pub fn prepare(settings: &Settings) -> Result<PrivateServer, FileError> {
         let configured = settings.unix_socket_directories.iter().flatten();
         let usual = ["/var/run/postgresql".into(), std::env::temp_dir()];
@@ -75,9 +72,6 @@ impl PrivateServer {
 }
 
 /// Creates a database owned by the superuser, unless it exists.
-///
-/// # Errors
-/// The server cannot be reached or rejects a statement.
 pub async fn database(settings: &Settings, name: &str) -> Result<(), BootstrapError> {
     let created = async {
         let session = session(settings, &settings.database).await?;
@@ -87,9 +81,6 @@ pub async fn database(settings: &Settings, name: &str) -> Result<(), BootstrapEr
 }
 
 /// Creates the application's role, or alters it to match.
-///
-/// # Errors
-/// The server cannot be reached or rejects a statement.
 pub async fn application_role(
     settings: &Settings,
     application: &Application,
@@ -106,9 +97,6 @@ pub async fn application_role(
 
 /// Creates the application's database, and makes its role the owner of the database and of its schema `public`. A database that exists already is
 /// altered to match, unless `keeps_owners` is set.
-///
-/// # Errors
-/// The server cannot be reached or rejects a statement.
 pub async fn application_database(
     settings: &Settings,
     application: &Application,

@@ -159,9 +159,6 @@ fn likely_causes(scripts: &[&PathBuf]) -> String {
 }
 
 /// Lists the directory's entries by name, without hidden files. The list is empty if the directory does not exist.
-///
-/// # Errors
-/// The directory cannot be read.
 pub fn find(directory: &Path) -> Result<Vec<PathBuf>, ScriptError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

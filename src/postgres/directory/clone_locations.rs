@@ -11,9 +11,8 @@ use howdah_core::types::PgVersion;
 use howdah_support::clock;
 
 use crate::directory::disk::{self, entries};
-use crate::directory::lock;
 use crate::directory::outside::{self, LEFTOVERS_DIR, STAGING_DIR};
-use crate::directory::{self, FillMethod, Removal, free_space, remove, size};
+use crate::directory::{self, FillMethod, Removal, free_space, lock, remove, size};
 use crate::files::write::FileError;
 use crate::sql::{Session, Target};
 

@@ -22,18 +22,12 @@ const MARKER_FILE: &str = ".howdah-former-primary";
 const OPENER_FILE: &str = ".howdah-opener";
 
 /// Durably records the timeline on which this member was a primary.
-///
-/// # Errors
-/// The data directory cannot be written to.
 pub fn write(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {
     put(&data_dir.join(MARKER_FILE), me, timeline)?;
     sync_directory(data_dir).map_err(FileError::wrap("write", data_dir))
 }
 
 /// Records that this member opened this timeline.
-///
-/// # Errors
-/// The data directory cannot be written to.
 pub fn write_opener(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {
     put(&data_dir.join(OPENER_FILE), me, timeline)
 }

@@ -12,18 +12,12 @@ use crate::files::write::FileError;
 const MARKER_FILE: &str = ".howdah-left-behind";
 
 /// Durably marks the directory.
-///
-/// # Errors
-/// The directory cannot be written to.
 pub fn mark(data_dir: &Path) -> Result<(), FileError> {
     disk::write(&data_dir.join(MARKER_FILE), "")?;
     disk::sync(data_dir)
 }
 
 /// Durably removes the mark, if there is one.
-///
-/// # Errors
-/// The directory cannot be written to.
 pub fn unmark(data_dir: &Path) -> Result<(), FileError> {
     disk::remove_file(&data_dir.join(MARKER_FILE))
 }

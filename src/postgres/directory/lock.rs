@@ -16,8 +16,7 @@ use rustix::fs::{FlockOperation, OFlags, flock};
 use rustix::io::Errno;
 
 use crate::Settings;
-use crate::directory::outside;
-use crate::directory::with_suffix;
+use crate::directory::{outside, with_suffix};
 use crate::process::pidfile::{self, Found};
 use crate::process::{self, DirectoryId, Process};
 

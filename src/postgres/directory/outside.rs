@@ -40,9 +40,6 @@ impl Part {
 }
 
 /// The WAL directory and tablespaces that this data directory links to.
-///
-/// # Errors
-/// A directory or link could not be read.
 pub(crate) fn parts(data_dir: &Path) -> Result<Vec<Part>, FileError> {
     let mut parts = Vec::new();
     for name in ["pg_wal", "pg_xlog"] {

@@ -22,9 +22,6 @@ fn postmaster(data_dir: &Path) -> Option<String> {
 }
 
 /// Records that the local postmaster is about to be promoted. Without a lock file the postmaster is about to exit, and the marker is empty.
-///
-/// # Errors
-/// The data directory cannot be written to.
 pub fn write(data_dir: &Path) -> Result<(), FileError> {
     let mark = data_dir.join(MARKER_FILE);
     let name = postmaster(data_dir).unwrap_or_default();

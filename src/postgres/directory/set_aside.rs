@@ -190,9 +190,6 @@ fn space_shortage(data_dir: &Path, limit: u64, may_delete: bool) -> io::Result<O
 
 /// Removes the `.diverged` directory because a new copy needs its space. Returns whether that has freed any. A link stays, because removing it
 /// would free nothing and would hide where the old data is.
-///
-/// # Errors
-/// The directory could not be removed.
 pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
     let kept = with_suffix(&behind_link(data_dir), DIVERGED_SUFFIX);
     let takes_space = kept.exists() && !kept.is_symlink();

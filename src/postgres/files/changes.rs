@@ -9,8 +9,7 @@ use howdah_core::types::PgVersion;
 
 use crate::files::conninfo::Conninfo;
 use crate::files::params::{Parameters, PendingReason, PendingRestart};
-use crate::files::quantity;
-use crate::files::version_rules;
+use crate::files::{quantity, version_rules};
 
 /// One row of `pg_settings`.
 #[derive(Debug, Clone, PartialEq, Eq)]

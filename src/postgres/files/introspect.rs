@@ -82,9 +82,6 @@ pub const SETTINGS_SQL: &str = "SELECT name, setting, unit, vartype, context, so
      source IN ('global', 'database', 'user', 'database user', 'client', 'session') FROM pg_catalog.pg_settings";
 
 /// The rows of `pg_settings` for these names (in any case), plus the other rows that `changes::compare` needs.
-///
-/// # Errors
-/// The statement failed.
 pub async fn rows(
     client: &Client,
     names: &[&str],
@@ -101,9 +98,6 @@ pub async fn rows(
 }
 
 /// The settings that the server reports as awaiting a restart (9.5+). Call this about a second after a reload.
-///
-/// # Errors
-/// The statement failed.
 pub async fn pending_restart(
     client: &Client,
     settings: &Settings,

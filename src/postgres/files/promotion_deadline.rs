@@ -37,9 +37,6 @@ pub fn command(own: &str) -> String {
 }
 
 /// Lets the local postmaster's promotion end within the time that is `left`. That is asked last, so a freeze in between cannot extend it.
-///
-/// # Errors
-/// The data directory cannot be written to.
 pub fn set(data_dir: &Path, left: impl FnOnce() -> Duration) -> Result<(), FileError> {
     let (Some(started), Some(now)) = (
         PidFile::read(data_dir).and_then(|it| it.start_time),

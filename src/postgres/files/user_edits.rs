@@ -9,8 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::Settings;
 use crate::files::atomic_write::{FileError, ManagedFiles, place_bytes};
-use crate::files::render;
-use crate::files::version_rules;
+use crate::files::{render, version_rules};
 
 /// Appends the end marker, a line with a digest of all the text before it. `include` is the name of the included file.
 #[must_use]
@@ -72,9 +71,6 @@ pub(crate) fn appended(included: &str, lines: &[&str]) -> String {
 
 /// Moves users' edits from the generated file to the included file, and returns the generated text to write back. `found` is the file's current
 /// content. Returns `None` if there are no edits.
-///
-/// # Errors
-/// The included file could not be written.
 pub(super) fn without(
     settings: &Settings,
     custom_conf: Option<&str>,

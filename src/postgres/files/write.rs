@@ -15,10 +15,8 @@ use howdah_core::types::{PgVersion, Timeline};
 use crate::Settings;
 use crate::files::atomic_write::{owner_to_give, place, place_over, remove_if_exists, replace};
 use crate::files::changes::RequiredAction;
-use crate::files::newer_history;
 use crate::files::params::{Parameters, RecoverySettings, Signal};
-use crate::files::render;
-use crate::files::user_edits;
+use crate::files::{newer_history, render, user_edits};
 
 pub use crate::files::atomic_write::{FileError, ManagedFiles, file_mode};
 pub use crate::files::atomic_write::{place_bytes, refuse_mounted_configuration, sync_directory};
@@ -191,9 +189,6 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
 
 /// Moves users' edits from the generated postgresql.conf into the file that it includes, before it is rewritten. If a user has replaced the whole
 /// file, the replacement becomes the included file. Returns the resulting content of postgresql.conf.
-///
-/// # Errors
-/// A file could not be written.
 pub fn take_over(settings: &Settings, custom_conf: Option<&str>) -> Result<Vec<u8>, FileError> {
     refuse_mounted_configuration(settings)?;
     loop {
@@ -218,18 +213,12 @@ fn recovery_section(postgresql_conf: &Path) -> String {
 }
 
 /// Writes the password file, readable only by its owner. Returns whether the content changed.
-///
-/// # Errors
-/// The file could not be written.
 pub fn write_passwords(path: &Path, content: &str) -> Result<bool, FileError> {
     let owner = path.parent().and_then(owner_to_give);
     replace(path, content.as_bytes(), Some(0o600), owner).map_err(FileError::wrap("write", path))
 }
 
 /// Writes this member's password file, and keeps its lines in the shared one too. Returns whether the member's own has changed.
-///
-/// # Errors
-/// The member's own file could not be written.
 pub(crate) fn write_member_passwords(
     settings: &Settings,
     content: &str,
@@ -476,9 +465,6 @@ pub fn remove_trigger_file(
 }
 
 /// Sets the newest timeline whose history file may be restored from an archive ([`newer_history`]). `None` removes the limit.
-///
-/// # Errors
-/// The file cannot be written or removed.
 pub fn limit_histories(settings: &Settings, newest: Option<Timeline>) -> Result<(), FileError> {
     let path = settings.data_dir.join(newer_history::LIMIT_FILE);
     match newest {

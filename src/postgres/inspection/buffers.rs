@@ -11,9 +11,6 @@ use crate::sql::{SqlError, Target};
 const MAX_EXTENTS: u32 = 200_000;
 
 /// The number of blocks that the server's sessions have used, in all databases.
-///
-/// # Errors
-/// The server does not answer.
 pub async fn blocks_used(settings: &Settings) -> Result<u64, SqlError> {
     let session = Target::local(settings)
         .named("Patroni prewarm")

@@ -70,9 +70,6 @@ const UNLOGGED_SQL: &str = "SELECT format('%I.%I.%I', current_database(), nspnam
     ORDER BY 1";
 
 /// Reads the hazards of all databases through one session. Finds none before PostgreSQL 10. `members` has the `application_name` of each member.
-///
-/// # Errors
-/// The query fails.
 pub async fn query(session: &Session, members: &[String]) -> Result<Hazards, SqlError> {
     if !session.version().await?.at_least(10) {
         return Ok(Hazards::default());
@@ -146,9 +143,6 @@ pub async fn broken_databases(
 }
 
 /// The qualified names of a primary's unlogged tables and sequences. A standby has none to lose.
-///
-/// # Errors
-/// A connection or a query fails.
 pub async fn unlogged(settings: &Settings, session: &Session) -> Result<Vec<String>, SqlError> {
     let mut names = Vec::new();
     if session.is_in_recovery().await? {

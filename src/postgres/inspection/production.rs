@@ -122,9 +122,6 @@ async fn placeholder_roles(
 }
 
 /// The parameters that the user's own files set, with their values.
-///
-/// # Errors
-/// The connection or the query failed.
 pub async fn parameters_in_files(
     settings: &Settings,
 ) -> Result<BTreeMap<String, String>, SqlError> {

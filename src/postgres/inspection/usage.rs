@@ -65,9 +65,6 @@ pub struct ArchiveBacklog {
 }
 
 /// Queries the server whose data directory is `data_dir`.
-///
-/// # Errors
-/// A query fails or times out.
 pub async fn query(session: &Session, data_dir: &Path) -> Result<Usage, SqlError> {
     let version = session.version().await?;
     let clients = other_clients(version);
@@ -158,9 +155,6 @@ pub fn directories(data_dir: &Path) -> Vec<(String, PathBuf)> {
 }
 
 /// Measures the file system under `directory`.
-///
-/// # Errors
-/// The directory cannot be reached.
 pub fn volume(name: String, directory: &Path) -> io::Result<Volume> {
     let found = rustix::fs::statvfs(directory)?;
     Ok(Volume {
@@ -177,9 +171,6 @@ pub fn volume(name: String, directory: &Path) -> io::Result<Volume> {
 }
 
 /// Counts the segments that wait for the archive, including those that a former leader has left.
-///
-/// # Errors
-/// The directory `archive_status` cannot be read.
 pub fn backlog(data_dir: &Path) -> io::Result<ArchiveBacklog> {
     let spool = wal::spool::Spool::of(data_dir);
     let waiting = spool.waiting()?;

@@ -170,9 +170,6 @@ pub async fn run_until(
 }
 
 /// Like [`run_until`], and shows `watch` each piece of the standard error as it arrives.
-///
-/// # Errors
-/// Fails like [`run_until`].
 pub(crate) fn run_watching(
     command: Command,
     watch: impl Fn(&[u8]),
@@ -182,9 +179,6 @@ pub(crate) fn run_watching(
 }
 
 /// Like [`run`], for a program whose standard output goes to `stdout` and so may have any length.
-///
-/// # Errors
-/// Fails like [`run`].
 pub fn run_into(
     command: Command,
     stdout: Stdio,

@@ -54,9 +54,6 @@ pub fn start(
 }
 
 /// Like [`start`]. With `tap`, the log is written there ([`super::start_log`]).
-///
-/// # Errors
-/// Fails like [`start`].
 pub fn start_logging_to(
     settings: &Settings,
     arguments: &[String],

@@ -30,9 +30,6 @@ fn is_placeholder(settings: &Settings, version: PgVersion, number: Timeline) -> 
 }
 
 /// Lets a promotion see which history files above the limit the archive has, but not what is in them. [`limit_histories`](crate::files::write::limit_histories) ends that.
-///
-/// # Errors
-/// The limit's file cannot be renamed.
 pub fn mask_histories(settings: &Settings) -> Result<(), FileError> {
     let limit = settings.data_dir.join(newer_history::LIMIT_FILE);
     let mask = settings.data_dir.join(newer_history::MASK_FILE);
@@ -43,9 +40,6 @@ pub fn mask_histories(settings: &Settings) -> Result<(), FileError> {
 }
 
 /// Makes the promotion of a standby on timeline `current` take the number `reserved`, or a higher one if the archive has that.
-///
-/// # Errors
-/// A file cannot be written.
 pub fn skip_to(
     settings: &Settings,
     version: PgVersion,
@@ -63,9 +57,6 @@ pub fn skip_to(
 }
 
 /// Removes the placeholders of a promotion that did not happen. A standby would take the last of them for its target, and refuse to start.
-///
-/// # Errors
-/// A file cannot be removed.
 pub fn remove_unused(settings: &Settings, version: PgVersion) -> io::Result<()> {
     while let Some(number) =
         newest_timeline(settings, version).filter(|it| is_placeholder(settings, version, *it))
@@ -85,9 +76,6 @@ fn skipped(settings: &Settings, version: PgVersion) -> impl Iterator<Item = Time
 
 /// Passes a primary's placeholders to its archiver, once the archive has taken the history file of its own timeline. If the archive then refuses a
 /// placeholder, it has the real file. The placeholder is withdrawn, because it would hold up all WAL.
-///
-/// # Errors
-/// A status file cannot be written.
 pub fn archive_placeholders(settings: &Settings, version: PgVersion) -> io::Result<()> {
     let spool = Spool::at(&archive::wal_dir(settings, version));
     let name = Timeline::history_name;

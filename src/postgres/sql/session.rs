@@ -94,9 +94,6 @@ impl Session {
     }
 
     /// Runs one statement with parameters and returns its rows.
-    ///
-    /// # Errors
-    /// The statement fails or times out, or the connection breaks.
     pub fn query<'a>(
         &'a self,
         statement: &'a str,
@@ -118,9 +115,6 @@ impl Session {
     }
 
     /// Runs statements without parameters and returns their rows as text. A replication connection supports only this simple query protocol.
-    ///
-    /// # Errors
-    /// A statement fails or times out, or the connection breaks.
     pub fn simple<'a>(
         &'a self,
         statements: &'a str,
@@ -140,9 +134,6 @@ impl Session {
     }
 
     /// Runs statements without looking at their rows.
-    ///
-    /// # Errors
-    /// A statement fails or times out, or the connection breaks.
     pub fn execute<'a>(&'a self, statements: &'a str) -> BoxFuture<'a, Result<(), SqlError>> {
         Box::pin(self.limited(self.client.batch_execute(statements)))
     }
@@ -162,17 +153,11 @@ impl Session {
     }
 
     /// Whether the server is in recovery.
-    ///
-    /// # Errors
-    /// The query fails.
     pub async fn is_in_recovery(&self) -> Result<bool, SqlError> {
         Ok(self.single("SELECT pg_catalog.pg_is_in_recovery()").await? == "t")
     }
 
     /// Whether the server is in recovery, for a replication connection, which cannot call functions. Requires PostgreSQL 14 or later.
-    ///
-    /// # Errors
-    /// The query fails.
     pub(crate) async fn replicates_in_recovery(&self) -> Result<bool, SqlError> {
         Ok(self.single("SHOW in_hot_standby").await? == "on")
     }
@@ -208,9 +193,6 @@ impl Session {
     }
 
     /// Runs `CHECKPOINT`, for which the session should have no statement limit. From 19 on, unlogged relations are flushed too.
-    ///
-    /// # Errors
-    /// The statement fails.
     pub async fn checkpoint(&self, version: PgVersion) -> Result<(), SqlError> {
         let statement = if version.at_least(19) {
             "CHECKPOINT (FLUSH_UNLOGGED)"
@@ -221,9 +203,6 @@ impl Session {
     }
 
     /// Ends every client backend except this one. Returns how many were signalled.
-    ///
-    /// # Errors
-    /// The query fails.
     pub async fn terminate_clients(&self) -> Result<usize, SqlError> {
         let statement = &format!(
             "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE {}",

@@ -20,9 +20,6 @@ const NOT_STARTED_MARKER: &str = ".howdah-upgraded";
 const CONTROL_FILES: [&str; 2] = ["global/pg_control", "global/pg_control.old"];
 
 /// Marks the directory as upgraded from the cluster with the identifier `before`, and as not yet started.
-///
-/// # Errors
-/// A marker could not be written.
 pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
     disk::write(&dir.join(PREDECESSOR_FILE), before.as_str())?;
     disk::write(&dir.join(NOT_STARTED_MARKER), "")?;
@@ -30,9 +27,6 @@ pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
 }
 
 /// Marks the directory of a standby that has been upgraded in place. There is no way back for it, because its leader has started.
-///
-/// # Errors
-/// A marker could not be written.
 pub fn write_for_standby(dir: &Path, before: &SystemId) -> Result<(), FileError> {
     write(dir, before).and_then(|()| mark_started(dir))
 }
@@ -51,17 +45,11 @@ pub fn is_unused(data_dir: &Path) -> bool {
 }
 
 /// Removes the marker before a server is started here. From then on the upgrade cannot be reverted.
-///
-/// # Errors
-/// The marker could not be removed.
 pub fn mark_started(data_dir: &Path) -> Result<(), FileError> {
     disk::remove_file(&data_dir.join(NOT_STARTED_MARKER))
 }
 
 /// Restores the name of the control file after an unfinished upgrade has renamed it.
-///
-/// # Errors
-/// The file could not be renamed.
 pub(crate) fn restore_control_file(dir: &Path) -> Result<(), FileError> {
     let [name, disabled] = CONTROL_FILES.map(|name| dir.join(name));
     if name.exists() || !disabled.exists() {

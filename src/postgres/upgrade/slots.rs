@@ -69,9 +69,6 @@ impl Slot {
 }
 
 /// The logical slots of a running server.
-///
-/// # Errors
-/// The query fails.
 pub async fn read(session: &Session) -> Result<Vec<Slot>, SqlError> {
     let rows = session.query(SLOTS_SQL, &[]).await?;
     let slot = |text: &str| {
@@ -81,9 +78,6 @@ pub async fn read(session: &Session) -> Result<Vec<Slot>, SqlError> {
 }
 
 /// The end of a primary's WAL.
-///
-/// # Errors
-/// The query fails.
 pub async fn end_of_wal(session: &Session) -> Result<Lsn, SqlError> {
     let query = match session.version().await?.at_least(10) {
         true => "SELECT pg_catalog.pg_current_wal_lsn()::text",
@@ -153,9 +147,6 @@ pub fn settled(
 }
 
 /// The logical slots of a running primary that nobody reads and that have changes left.
-///
-/// # Errors
-/// The server or its control file cannot be read.
 pub async fn abandoned(settings: &Settings, session: &Session) -> anyhow::Result<Vec<String>> {
     let (mut slots, version, end) = (
         read(session).await?,

@@ -294,9 +294,6 @@ impl Manifest {
     }
 
     /// Whether the leader still has the WAL that a standby needs after this bundle.
-    ///
-    /// # Errors
-    /// The leader cannot be asked.
     pub async fn is_continued_by(&self, leader: &Session) -> anyhow::Result<bool> {
         let query =
             "SELECT (pg_catalog.pg_stat_file('pg_wal/' || $1::text, true)).size IS NOT NULL";

@@ -22,9 +22,6 @@ const EXCLUDED_FILES: [&str; 8] = [
 
 /// Copies the files, and returns the settings that were left out, each with its file. `base` is the prefix of the server's own configuration file
 /// names. `known` has the lower-case names of the new major version's settings.
-///
-/// # Errors
-/// A file could not be read or written.
 pub(crate) fn copy(
     from: &Path,
     to: &Path,

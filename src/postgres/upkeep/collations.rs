@@ -110,9 +110,6 @@ fn changed(version: PgVersion) -> String {
 }
 
 /// Finds the objects that were built with another collation version than the server has, for each database that has any. Works on a standby too.
-///
-/// # Errors
-/// A database could not be queried.
 pub async fn find_stale(settings: &Settings) -> Result<Vec<StaleObjects>, SqlError> {
     let target = Target::local(settings).statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.connect().await?;
@@ -164,9 +161,6 @@ fn refresh(database: &str) -> String {
 }
 
 /// A database that this server cannot open because the system lacks its locale, with that locale.
-///
-/// # Errors
-/// The server could not be queried.
 pub async fn lacking_locale(settings: &Settings) -> Result<Option<(String, String)>, SqlError> {
     const UNUSUAL: &str = "SELECT datname::text, locale FROM pg_catalog.pg_database, unnest(ARRAY[datcollate::text, datctype::text]) AS locale \
          WHERE datallowconn AND datconnlimit <> -2 AND locale NOT IN ('C', 'POSIX') AND locale NOT IN \
@@ -190,9 +184,6 @@ pub async fn lacking_locale(settings: &Settings) -> Result<Option<(String, Strin
 }
 
 /// The collations that are in use on this server, with their current versions.
-///
-/// # Errors
-/// A database could not be queried.
 pub async fn rules(settings: &Settings) -> Result<Vec<CollationVersion>, SqlError> {
     let target = Target::local(settings).statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.connect().await?;

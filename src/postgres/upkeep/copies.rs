@@ -54,9 +54,6 @@ pub fn was_started_quiet(data_dir: &Path) -> bool {
 }
 
 /// Lists what [`disable`] would disable.
-///
-/// # Errors
-/// A connection or a query failed.
 pub async fn enabled(settings: &Settings) -> Result<BTreeSet<Effect>, SqlError> {
     let target = Target::local(settings).named("Patroni");
     let session = target.connect().await?;
@@ -80,9 +77,6 @@ pub async fn enabled(settings: &Settings) -> Result<BTreeSet<Effect>, SqlError> 
 }
 
 /// Enables an effect again, unless it has been dropped.
-///
-/// # Errors
-/// A connection or a statement failed.
 pub async fn enable(settings: &Settings, effect: &Effect) -> Result<(), SqlError> {
     let (Effect::Subscription { database, .. } | Effect::CronJob { database, .. }) = effect;
     let target = Target::local(settings).named("Patroni");

@@ -54,9 +54,6 @@ const QUERY: &str = "pg_catalog.encode(pg_catalog.textsend(query), 'escape')";
 ///
 /// Sessions with state that outlives a transaction (an advisory lock, a `LISTEN`) are ended only after all others. `tell_routers` gets their client
 /// ports, and returns whether there is a router to end the other sessions.
-///
-/// # Errors
-/// The server does not answer.
 pub async fn drain(
     settings: &Settings,
     limit: Duration,
@@ -125,9 +122,6 @@ pub async fn drain(
 
 /// Ends the sessions that have been idle for long, while the server still takes new clients. Each costs a process its exit, which for hundreds of
 /// them takes longer than a switchover. Left to the drain or the shutdown, that time would be part of the outage.
-///
-/// # Errors
-/// The server does not answer.
 pub async fn end_long_idle(settings: &Settings) -> Result<(), SqlError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
 
@@ -190,9 +184,6 @@ impl std::fmt::Debug for HeldSorter {
 impl HeldSorter {
     /// Sorts out the sessions that a router holds still, so that their state cannot change meanwhile. Ends those of `direct` whose clients have
     /// finished their work. Returns the client ports of those of `pooled` whose last statement was a health check.
-    ///
-    /// # Errors
-    /// The server does not answer.
     pub async fn sort(
         &self,
         settings: &Settings,

@@ -6,9 +6,6 @@ use crate::Settings;
 use crate::sql::{SqlError, Target, other_clients};
 
 /// Ends the idle sessions of these clients, whose addresses are given as the server sees them. Returns how many sessions were signalled.
-///
-/// # Errors
-/// The connection or the query failed.
 pub async fn end(settings: &Settings, clients: &[SocketAddr]) -> Result<usize, SqlError> {
     if clients.is_empty() {
         return Ok(0);
@@ -18,9 +15,6 @@ pub async fn end(settings: &Settings, clients: &[SocketAddr]) -> Result<usize, S
 }
 
 /// Like [`end`], whatever the sessions are doing. Standbys are left to `wal_sender_timeout`.
-///
-/// # Errors
-/// The connection or the query failed.
 pub async fn end_lost(settings: &Settings, clients: &[SocketAddr]) -> Result<usize, SqlError> {
     if clients.is_empty() {
         return Ok(0);

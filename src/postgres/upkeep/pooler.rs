@@ -49,9 +49,6 @@ pub struct PrimaryFacts {
 
 impl PrimaryFacts {
     /// Asks through a session of [`ROLE`].
-    ///
-    /// # Errors
-    /// The server does not answer, or not as expected.
     pub async fn take(client: &tokio_postgres::Client) -> anyhow::Result<PrimaryFacts> {
         let query = format!(
             "SELECT pg_catalog.current_setting('server_version_num'), pg_catalog.current_setting('max_connections')::int - \
@@ -78,9 +75,6 @@ impl PrimaryFacts {
 }
 
 /// Counts the server's connections. `pg_stat_activity` would hide from [`ROLE`] which processes are clients.
-///
-/// # Errors
-/// The server does not answer, or not as expected.
 pub async fn count_connections(client: &tokio_postgres::Client) -> anyhow::Result<u32> {
     let query = "SELECT pg_catalog.sum(numbackends) FROM pg_catalog.pg_stat_database";
     for message in client.simple_query(query).await? {
@@ -92,9 +86,6 @@ pub async fn count_connections(client: &tokio_postgres::Client) -> anyhow::Resul
 }
 
 /// Creates or repairs the role, which may read the passwords in the agent's database and in its own. Returns `true` if anything had to be changed.
-///
-/// # Errors
-/// The server cannot be reached or rejects a statement.
 pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
     let agents = session(settings, &settings.database).await?;
     let found = "SELECT pg_catalog.shobj_description(oid, 'pg_authid'), rolpassword, NOT rolsuper FROM pg_catalog.pg_authid WHERE rolname = $1::text";
@@ -171,9 +162,6 @@ async fn admit(session: &Session, database: &str) -> Result<bool, SqlError> {
 }
 
 /// Whether the role has this password.
-///
-/// # Errors
-/// The server cannot be reached or rejects the query.
 pub async fn has_password(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
     let session = session(settings, &settings.database).await?;
     let stored = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1::text";
@@ -184,9 +172,6 @@ pub async fn has_password(settings: &Settings, password: &Secret) -> Result<bool
 }
 
 /// The names of the standbys that are logged in to this server.
-///
-/// # Errors
-/// The server cannot be reached or rejects the query.
 pub async fn standbys(settings: &Settings) -> Result<Vec<String>, SqlError> {
     let session = session(settings, &settings.database).await?;
     let names = session.simple("SELECT application_name FROM pg_catalog.pg_stat_replication");
@@ -195,18 +180,12 @@ pub async fn standbys(settings: &Settings) -> Result<Vec<String>, SqlError> {
 
 /// Whether a pooler is still using this server. Each pooler keeps a session of [`ROLE`] open, and closes it last when it
 /// is paused. Ending sessions before then would end some that the pooler hands to its next client.
-///
-/// # Errors
-/// The server does not answer.
 pub async fn is_connected(session: &Session) -> Result<bool, SqlError> {
     let own = "SELECT FROM pg_catalog.pg_stat_activity WHERE usename = $1::text LIMIT 1";
     Ok(!session.query(own, &[&ROLE]).await?.is_empty())
 }
 
 /// Whether the cluster is set up for poolers. Unlike their sessions, the role remains while they are paused.
-///
-/// # Errors
-/// The server does not answer.
 pub(crate) async fn has_role(session: &Session) -> Result<bool, SqlError> {
     let role = "SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text";
     Ok(!session.query(role, &[&ROLE]).await?.is_empty())

@@ -46,9 +46,6 @@ pub struct Pass {
 }
 
 /// Analyzes the tables whose dead rows a primary has not counted since its promotion. Does nothing before PostgreSQL 10.
-///
-/// # Errors
-/// The databases cannot be listed.
 pub async fn recount(settings: &Settings) -> Result<Pass, SqlError> {
     let mut pass = Pass::default();
     let target = Target::local(settings).named(APPLICATION_NAME);

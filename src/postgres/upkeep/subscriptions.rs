@@ -28,9 +28,6 @@ pub(crate) const ENABLED_SQL: &str =
     WHERE s.subenabled ORDER BY 2, 1";
 
 /// Names the subscriptions that are enabled, with their databases.
-///
-/// # Errors
-/// The query fails.
 pub async fn enabled(session: &Session, version: PgVersion) -> Result<Vec<String>, SqlError> {
     match exist(version) {
         true => Ok(names(&session.query(ENABLED_SQL, &[]).await?)),
@@ -69,9 +66,6 @@ pub async fn disable(session: &Session, version: PgVersion) -> Result<Vec<String
 
 /// Makes the subscriptions that have PostgreSQL's default wait for the synchronous standbys, and returns their names. Running workers read the
 /// change by themselves.
-///
-/// # Errors
-/// The statement fails.
 pub async fn make_synchronous(session: &Session) -> Result<Vec<String>, SqlError> {
     let statement = format!(
         "UPDATE pg_catalog.pg_subscription AS s SET subsynccommit = 'on' FROM pg_catalog.pg_database AS d

@@ -28,9 +28,6 @@ pub enum ArchiveError {
 }
 
 /// The WAL of a stopped server that still waits to be archived, oldest first (§10.6).
-///
-/// # Errors
-/// The status directory could not be read.
 pub fn not_archived(settings: &Settings, version: PgVersion) -> Result<Vec<String>, FileError> {
     let wal = wal_dir(settings, version);
     let mut names = Spool::at(&wal)
@@ -78,9 +75,6 @@ pub enum LastSegment {
 
 /// Like [`archive_ready`], and also archives the unfinished segment `last`, which PostgreSQL itself would not yet. Returns the names that
 /// the command refused.
-///
-/// # Errors
-/// See [`archive_ready`].
 pub async fn archive_until(
     settings: &Settings,
     version: PgVersion,
@@ -176,9 +170,6 @@ const ARCHIVE_SETTINGS: [&str; 4] = [
 ];
 
 /// Removes the archiving settings from a restored data directory. Otherwise this server would write into the original server's archive.
-///
-/// # Errors
-/// A file could not be read or written.
 pub fn forget_commands(settings: &Settings) -> Result<(), FileError> {
     let base = &settings.config_base_name;
     let names = [

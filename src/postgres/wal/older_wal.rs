@@ -181,9 +181,6 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
 }
 
 /// Gives the fetched segments their real names, in the data directory of a stopped server. They count as archived.
-///
-/// # Errors
-/// A file cannot be renamed or written.
 pub(crate) fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
     let wal = super::directory_of(data_dir);
     for name in names_in(&wal)? {
@@ -201,9 +198,6 @@ pub(crate) fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
 }
 
 /// Removes fetched segments that were not put in place.
-///
-/// # Errors
-/// A file cannot be removed.
 pub fn discard(data_dir: &Path) -> Result<(), FileError> {
     let wal = super::directory_of(data_dir);
     for name in names_in(&wal)? {

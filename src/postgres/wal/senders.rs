@@ -24,9 +24,6 @@ pub struct Namesakes {
 
 /// Finds the namesakes under any of `names`. A sender that has had no reply since another of its name began is left out, because a standby that
 /// comes back from a crash leaves one behind. PostgreSQL shows replies from version 12 on, and only to privileged roles.
-///
-/// # Errors
-/// The query fails.
 pub async fn namesakes(session: &Session, names: &[String]) -> Result<Vec<Namesakes>, SqlError> {
     let statement = "SELECT min(application_name), array_agg(coalesce(host(client_addr), 'unknown') ORDER BY client_addr)
         FROM (SELECT application_name, client_addr, (to_json(r) ->> 'reply_time')::timestamptz AS reply_time,

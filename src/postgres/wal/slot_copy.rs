@@ -172,9 +172,6 @@ pub fn snapshot_name(position: &str) -> String {
 
 /// Waits until this standby has replayed everything that these slots' consumers have confirmed. If a slot were ahead of its server, its consumer
 /// would miss the first writes after a promotion.
-///
-/// # Errors
-/// The server does not answer.
 pub async fn await_replay(settings: &Settings, copies: &[SlotCopy]) -> Result<(), CopyError> {
     let Some(consumed) = copies.iter().map(|copy| copy.consumed).max() else {
         return Ok(());

@@ -9,9 +9,6 @@ use crate::Settings;
 use crate::sql::{SqlError, Target};
 
 /// Reads all slots that are not temporary.
-///
-/// # Errors
-/// The statement failed.
 pub async fn read(
     client: &Client,
     version: PgVersion,

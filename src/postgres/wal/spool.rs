@@ -422,9 +422,6 @@ pub struct Remote {
 
 impl Remote {
     /// Lists what the server has.
-    ///
-    /// # Errors
-    /// A query fails.
     pub async fn list(session: Session, version: PgVersion) -> Result<Remote, SqlError> {
         let spool = Spool::at(Path::new(super::directory_name(version)));
         let mut listings = [const { Vec::new() }; 4];

@@ -6,10 +6,9 @@ use howdah_support::clock;
 use tokio::sync::MutexGuard;
 
 use super::super::copy::Stored;
-use super::Zookeeper;
 use super::connection::Response;
 use super::proto::{ANY_VERSION, Code, Request, Stat};
-use super::{Failure, Owner, found, index};
+use super::{Failure, Owner, Zookeeper, found, index};
 use crate::calls::{MIN_STEP_TIMEOUT, read_in_time};
 
 impl Zookeeper {

@@ -2,9 +2,8 @@
 //! (spec/configuration.md §3.2, `max_queue_size`).
 
 use std::io::Write as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::rotated::RotatingFile;

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use howdah_core::types::PgVersion;
 
 use super::{Parameters, is_known};
-use crate::files::newer_history;
-use crate::files::quantity;
 use crate::files::version_rules::{self, Problem, Validity};
+use crate::files::{newer_history, quantity};
 
 /// Settings of a standby cluster that override `recovery_conf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

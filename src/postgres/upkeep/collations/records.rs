@@ -22,9 +22,6 @@ fn place(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Asks for a check of the indexes before clients are admitted. The request outlasts a start that is interrupted.
-///
-/// # Errors
-/// The file cannot be written.
 pub fn await_first_check(data_dir: &Path) -> io::Result<()> {
     place(&first_check(data_dir), "")
 }

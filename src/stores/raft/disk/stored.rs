@@ -30,9 +30,6 @@ pub(crate) fn notes(data_dir: &Path) -> NoteFiles {
 }
 
 /// Asks the node in `data_dir` to become the only voter of a new store with the same settings. A node that is not running does so when it starts.
-///
-/// # Errors
-/// The node's directory cannot be written.
 pub(crate) fn request_alone(data_dir: &Path, request: &AloneRequest) -> io::Result<()> {
     notes(data_dir).request(ALONE_REQUEST, &request.text())
 }
@@ -64,9 +61,6 @@ pub(crate) fn inspect(data_dir: &Path, address: &str) -> anyhow::Result<Option<S
 }
 
 /// Renames the node's directory, so that the node joins its store as a new one. Returns the new name. The node must not be running.
-///
-/// # Errors
-/// The directory is in use or cannot be renamed.
 pub(crate) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let directory = Directory::open(data_dir)?;
     let mut names = (1..u32::MAX).map(|it| data_dir.join(format!("{DIRECTORY_NAME}.old{it}")));
@@ -77,9 +71,6 @@ pub(crate) fn set_aside(data_dir: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Returns the node's copy of the store, and the cluster below `prefix` in it. The node may be running.
-///
-/// # Errors
-/// The directory is damaged or cannot be read.
 pub(crate) fn peek(data_dir: &Path, prefix: &str) -> io::Result<(Option<StoreCopy>, Cluster)> {
     let (mut applied, log) = load(&data_dir.join(DIRECTORY_NAME))?;
     applied.apply_new(log.entries.values());

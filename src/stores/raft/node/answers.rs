@@ -12,8 +12,7 @@ use tokio::time::timeout;
 
 use super::super::messages::{Reply, Request, Stage, Status};
 use super::super::state::StoredKey;
-use super::Node;
-use super::{Heartbeat, Route, propose, read_index};
+use super::{Heartbeat, Node, Route, propose, read_index};
 
 impl Node {
     pub(in crate::raft) async fn answer(self: &Arc<Self>, request: Request) -> Reply {

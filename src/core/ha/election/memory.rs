@@ -78,7 +78,9 @@ pub(super) struct TakeoverMemory {
     pub(super) wal_link: WalLink,
     /// The leader that this member suspects of being dead, because it does not respond.
     pub(super) suspects: Option<MemberName>,
-    /// How many early failovers have followed closely on each other, and when the last one was.
+    /// The leader whose processes are known to have exited, until it is heard again. Replacing it is no sign that the timeouts are too short.
+    pub(super) exited: Option<MemberName>,
+    /// How many early failovers for silence or a stall have followed closely on each other, and when the last one was.
     pub(super) failovers: Option<(u32, Moment)>,
     /// When this member began to leave an early take-over to a better candidate.
     pub(super) yielding_since: Option<Moment>,

@@ -32,8 +32,8 @@ const QUICK_TAKEOVER_WINDOW: Duration = Duration::from_secs(4);
 const SLOW_POLL_MILLIS: u64 = 500;
 /// How long a better candidate is given to take the key.
 const BETTER_CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Each early failover doubles the time for which a leader may be silent, until there has been none for this long. Otherwise machines that stall
-/// now and then would cause one failover after another.
+/// Each early failover for silence or a stall doubles the time for which a leader may be silent, until there has been none for this long. Otherwise
+/// machines that stall now and then would cause one failover after another.
 const FAILOVER_MEMORY: Duration = Duration::from_secs(60);
 
 /// Whether this member takes part in early take-overs.
@@ -119,19 +119,27 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     let (obs, now) = (turn.obs, turn.obs.now);
     let leader = &watched(obs)?.name;
     let growth = 2_u32.saturating_pow(recent_failovers(turn));
-    if death::is_proven(obs) || fails_to_serve(turn, leader, growth) {
+    let silence = obs.silence.as_ref().filter(|it| it.of == *leader);
+    // When the leader's processes exit, all their connections close, including the one to the WAL receiver.
+    if death::is_proven(obs) || silence.is_some_and(|it| it.gone) && !upstream::is_streaming(turn) {
+        turn.memory.election.takeover.exited = Some(leader.clone());
         return Some(leader.clone());
     }
-    let silence = obs.silence.as_ref().filter(|it| it.of == *leader)?;
-    // When the leader's processes exit, all their connections close, including the one to the WAL receiver.
-    if silence.gone && !upstream::is_streaming(turn) {
+    if silence.is_none() {
+        turn.memory
+            .election
+            .takeover
+            .exited
+            .take_if(|it| it == leader);
+    }
+    if fails_to_serve(turn, leader, growth) {
         return Some(leader.clone());
     }
 
-    let heard = obs.postgres.received_at.max(Some(silence.since))?;
+    let heard = obs.postgres.received_at.max(Some(silence?.since))?;
     let timeout = obs.settings.fast_failover_timeout?.saturating_mul(growth);
     // A probe of the leader's PostgreSQL takes two round trips.
-    let until = heard + obs.at_distance(timeout.min(FAILOVER_MEMORY.max(obs.settings.ttl)), 2);
+    let until = heard + obs.at_distance(timeout.min(obs.settings.ttl), 2);
     if now < until {
         turn.wake_by(until);
         return None;
@@ -148,7 +156,10 @@ fn fails_to_serve(turn: &mut Turn<'_>, leader: &MemberName, growth: u32) -> bool
         return false;
     };
     // The leader has waited for the limit once.
-    let due = failure_report.since + limit.saturating_mul(growth - 1).min(FAILOVER_MEMORY);
+    let due = failure_report.since
+        + limit
+            .saturating_mul(growth - 1)
+            .min(obs.settings.ttl.saturating_sub(limit));
     let arrived = obs
         .postgres
         .received_at
@@ -176,6 +187,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     if let (Some(before), Some(leader)) = (turn.memory.facts.last_leader(), turn.leader(cluster))
         && *before != leader.name
         && turn.obs.postgres.receive_stop.is_some()
+        && turn.memory.election.takeover.exited.as_ref() != Some(before)
     {
         turn.memory.election.takeover.failovers = Some((recent_failovers(turn) + 1, now));
     }

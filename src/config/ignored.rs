@@ -54,10 +54,34 @@ const METHOD_MARKS: [&str; 4] = ["command", "no_params", "no_leader", "keep_data
 /// The prefix of keys that hold YAML anchors or notes, as in Compose files.
 const FREE_PREFIX: &str = "x-";
 
+/// How many unknown keys are compared with the known ones. The loop does that for the dynamic configuration, whatever its size.
+const MAX_EXAMINED: usize = 100;
+
+#[derive(Default)]
+struct Findings {
+    /// The dotted key and the reason.
+    found: Vec<(String, String)>,
+    examined: usize,
+    /// The first key that was not examined, and how many followed it.
+    rest: Option<(String, usize)>,
+}
+
+/// Each key below `section` that has no effect, as (dotted key, reason).
+fn findings(map: &Map<String, Value>, section: &str) -> Vec<(String, String)> {
+    let mut findings = Findings::default();
+    search(map, section, &mut findings);
+    let rest = findings.rest.map(|(key, more)| match more {
+        0 => (key, UNKNOWN.to_owned()),
+        more => (key, format!("{UNKNOWN}, and so are {more} more")),
+    });
+    findings.found.into_iter().chain(rest).collect()
+}
+
+const UNKNOWN: &str = "is not a known key and is ignored";
+
 /// Warnings about keys of the local configuration that have no effect. Each names the file or variable that set the key.
 pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
-    let mut found = Vec::new();
-    search(&layers.local, "", &mut found);
+    let found = findings(&layers.local, "");
     let tell = |(key, reason): (String, String)| match layers.variable_of(&key) {
         Some(variable) => format!("{variable}: {key} {reason}"),
         None => {
@@ -75,8 +99,7 @@ pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
 /// Warnings about keys of the store's `/config` that have no effect.
 #[must_use]
 pub fn of_dynamic(document: &Map<String, Value>) -> Vec<String> {
-    let mut found = Vec::new();
-    search(document, DYNAMIC_KEY, &mut found);
+    let found = findings(document, DYNAMIC_KEY);
     let tell =
         |(key, reason): (String, String)| format!("{} {reason}", &key[DYNAMIC_KEY.len() + 1..]);
     found.into_iter().map(tell).collect()
@@ -126,20 +149,20 @@ fn names_in(section: &str) -> Vec<&'static str> {
         .collect()
 }
 
-/// Adds each key below `section` that has no effect to `found`, as (dotted key, reason).
-fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, String)>) {
+fn search(map: &Map<String, Value>, section: &str, findings: &mut Findings) {
     let names = names_in(section);
     let is_parameters = section.ends_with("postgresql.parameters");
     if names.is_empty() && !is_parameters {
         return;
     }
-    let chosen: Vec<&Value> = METHOD_KEYS
+    let chosen: BTreeSet<&str> = METHOD_KEYS
         .iter()
         .filter_map(|key| map.get(*key))
         .flat_map(|value| match value {
             Value::Array(items) => items.iter().collect(),
             single => vec![single],
         })
+        .filter_map(Value::as_str)
         .collect();
     for (name, value) in map {
         let key = if section.is_empty() {
@@ -149,12 +172,22 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
         };
         if is_parameters {
             let is_dynamic = section.starts_with(DYNAMIC_KEY);
-            found.extend(parameter(name, is_dynamic).map(|reason| (key, reason)));
+            findings
+                .found
+                .extend(parameter(name, is_dynamic).map(|reason| (key, reason)));
         } else if names.contains(&name.as_str()) {
             if let Value::Object(inner) = value {
-                search(inner, &key, found);
+                search(inner, &key, findings);
             }
-        } else if !name.starts_with(FREE_PREFIX) && !chosen.iter().any(|chosen| *chosen == name) {
+        } else if !name.starts_with(FREE_PREFIX) && !chosen.contains(name.as_str()) {
+            if findings.examined == MAX_EXAMINED {
+                if !is_users_own(section, value) {
+                    let rest = findings.rest.take();
+                    findings.rest = Some(rest.map_or((key, 0), |(first, more)| (first, more + 1)));
+                }
+                continue;
+            }
+            findings.examined += 1;
             let reason = elsewhere(section, name)
                 .map(|place| format!("has no effect here: it belongs in {place}"))
                 .or_else(|| {
@@ -168,11 +201,8 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
                             .to_owned()
                     })
                 })
-                .or_else(|| {
-                    (!is_users_own(section, value))
-                        .then(|| "is not a known key and is ignored".to_owned())
-                });
-            found.extend(reason.map(|reason| (key, reason)));
+                .or_else(|| (!is_users_own(section, value)).then(|| UNKNOWN.to_owned()));
+            findings.found.extend(reason.map(|reason| (key, reason)));
         }
     }
 }
@@ -239,9 +269,7 @@ mod tests {
     }
 
     fn of_file(document: Value) -> Vec<String> {
-        let mut found = Vec::new();
-        search(document.as_object().unwrap(), "", &mut found);
-        found
+        findings(document.as_object().unwrap(), "")
             .into_iter()
             .map(|(key, reason)| format!("{key} {reason}"))
             .collect()
@@ -311,6 +339,19 @@ mod tests {
                 parameters("postgresql.shared_buffers"),
                 format!("postgresql.slots has no effect here: it belongs in {TOP_LEVEL_HINT}"),
             ]
+        );
+    }
+
+    #[test]
+    fn only_the_first_hundred_are_examined() {
+        let keys = |count| Value::Object((0..count).map(|n| (format!("k{n}"), json!(1))).collect());
+        let unknown = |n| format!("k{n} is not a known key and is ignored");
+        assert_eq!(of(keys(100)), Vec::from_iter((0..100).map(unknown)));
+        let many = of(keys(50_000));
+        assert_eq!(many.len(), 101);
+        assert_eq!(
+            many[100],
+            "k100 is not a known key and is ignored, and so are 49899 more"
         );
     }
 

@@ -65,6 +65,9 @@ fn typo_distance(left: &str, right: &str) -> Option<usize> {
         Some(0)
     } else if shorter >= 3 && (left.starts_with(right) || right.starts_with(left)) {
         Some(1)
+    } else if left.len().abs_diff(right.len()) > shorter / 4 {
+        // Counting the edits takes long for a very long word.
+        None
     } else {
         Some(strsim::osa_distance(left, right)).filter(|edits| *edits <= shorter / 4)
     }

@@ -12,6 +12,8 @@ use serde_json::{Map, Number, Value};
 pub const MAX_DEPTH: usize = 100;
 const MAX_NODES: usize = 200_000;
 const MAX_BYTES: usize = super::text::MAX_BYTES;
+/// The parser holds all tokens of a bracket before it reports the first one, which takes up to 200 times the size of the text.
+const MAX_TEXT_BYTES: usize = 1 << 20;
 
 /// It does not name the tag, which may be a password without quotes.
 const UNKNOWN_TAG: &str = "this tag is not supported; put a text that begins with ! in quotes";
@@ -51,6 +53,13 @@ pub fn parse(text: &str) -> Result<Value, YamlError> {
 pub(crate) fn parse_with_keys(text: &str) -> Result<(Value, Vec<Written>), YamlError> {
     // The text may have a byte-order mark if a shell copied a file into a variable.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(YamlError {
+            line: 1,
+            column: 1,
+            reason: format!("the document is larger than {} MB", MAX_TEXT_BYTES >> 20),
+        });
+    }
     let mut builder = Builder {
         parser: Parser::new_from_str(text),
         anchors: HashMap::new(),
@@ -685,5 +694,13 @@ mod tests {
         let wide = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(300));
         assert!(reason(&wide).ends_with("more than 16 MB"));
         assert!(parse(&"[".repeat(5000)).is_err());
+    }
+
+    #[test]
+    fn a_long_text_is_refused_before_it_is_parsed() {
+        let long = format!("a: {}", "x".repeat(MAX_TEXT_BYTES - 3));
+        assert!(parse(&long).is_ok());
+        let error = parse(&(long + "x")).unwrap_err();
+        assert_eq!(error.reason, "the document is larger than 1 MB");
     }
 }

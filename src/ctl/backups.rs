@@ -399,7 +399,9 @@ impl Session<'_> {
         };
         let Some(made) = reported.newest().filter(is_new) else {
             let cancelled = match before.stanza == reported.stanza {
-                true => format!("{name} cancelled the backup: it is no longer the leader"),
+                true => format!(
+                    "{name} did not finish the backup, and may no longer be the leader: see its log"
+                ),
                 false => {
                     "The move's cutover has cancelled the backup: run the command again".to_owned()
                 }

@@ -41,7 +41,7 @@ impl Host {
         let mut advice =
             super::tasks::variables::advice(&config, &self.applied.previous_variables, stored);
         let (compares, view) = (logs_in, self.view.borrow().clone());
-        advice.extend(view.tasks.advice(howdah_support::clock::now()));
+        advice.extend(view.tasks.advice());
         let logs_in = logs_in && !howdah_core::moving::is_closed(stored);
         let stored = stored.clone();
         let has_primary = self.dynamic.standby_cluster.is_none();

@@ -152,12 +152,14 @@ pub(in crate::host) fn start(context: &Context) {
             return Ok(Next::Now);
         }
         let used = buffers::blocks_used(&settings).await.unwrap_or(used_before);
-        if std::mem::replace(&mut used_before, used).abs_diff(used) >= BUSY_BLOCKS {
+        if used_before.abs_diff(used) >= BUSY_BLOCKS {
             let took = warm(&settings, &successors, condition(&view)).await.map_err(|error| {
                 anyhow::anyhow!("the standbys' caches are not warmed: {error}. Install PostgreSQL's contrib modules, or set prewarm_rate to 0")
             })?;
             pause = INTERVAL.max(took * 100);
         }
+        // A failure leaves the count, so the next step tries again although the server is idle.
+        used_before = used;
         Ok(Next::Now)
     });
 }

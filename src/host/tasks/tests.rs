@@ -125,13 +125,13 @@ async fn a_worker_that_panics_is_started_again_and_named() {
         assert_eq!(starts.recv().await, Some(2));
         let result = &tasks.all()["backups"];
         assert_eq!((result.panics, result.failing_since), (1, None));
-        assert!(tasks.advice(clock::now())[0].contains("the task backups has panicked"));
+        assert!(tasks.advice()[0].contains("the task backups has panicked"));
     })
     .await;
 }
 
 #[tokio::test]
-async fn only_a_lasting_failure_is_advice_and_a_success_ends_it() {
+async fn a_step_that_fails_is_repeated_and_a_success_ends_the_failure() {
     run(async {
         let (view, (sender, mut steps)) = (primary(HOUR), mpsc::unbounded_channel());
         let mut count = 0;
@@ -144,13 +144,10 @@ async fn only_a_lasting_failure_is_advice_and_a_success_ends_it() {
         task::start(follow(&view), Task::DEFAULTS, || Some(()), step);
         assert_eq!(steps.recv().await, Some(1));
         let tasks = view.borrow().tasks.clone();
-        assert!(tasks.advice(clock::now()).is_empty());
-        assert_eq!(
-            tasks.advice(clock::now() + HOUR),
-            ["the task defaults keeps failing: no room"]
-        );
+        assert!(tasks.all()["defaults"].failing_since.is_some());
+        assert!(tasks.advice().is_empty());
         assert_eq!(steps.recv().await, Some(2));
-        assert!(tasks.advice(clock::now() + HOUR).is_empty());
+        assert_eq!(tasks.all()["defaults"].failing_since, None);
     })
     .await;
 }

@@ -22,7 +22,7 @@ use super::table::{Log, On, Task};
 use super::{MemberView, ViewReceiver};
 use crate::agent::log_dedup::LogDedup;
 
-/// `check` names a task that has been failing for this long. A change of leader makes steps fail for a moment.
+/// `check` names a task whose steps have failed over this time. A change of leader makes steps fail for a moment.
 const LASTING_FAILURE: Duration = Duration::from_secs(30);
 
 /// When a task takes its next step.
@@ -72,9 +72,18 @@ pub struct TaskResults(Arc<Mutex<BTreeMap<&'static str, TaskResult>>>);
 pub struct TaskResult {
     /// Since when every step has failed.
     pub failing_since: Option<Moment>,
-    /// Why the last step has failed, if that was worth a warning.
-    failure: Option<String>,
+    /// Why the last step has failed, if the failure lasts.
+    lasting_failure: Option<String>,
     pub panics: u64,
+}
+
+impl TaskResult {
+    /// Returns whether the failure lasts. Only a later step can show that, because some tasks take minutes to try again.
+    fn fail(&mut self, line: &str, now: Moment) -> bool {
+        let lasts = now.since(*self.failing_since.get_or_insert(now)) >= LASTING_FAILURE;
+        self.lasting_failure = lasts.then(|| line.to_owned());
+        lasts
+    }
 }
 
 impl TaskResults {
@@ -85,16 +94,13 @@ impl TaskResults {
 
     /// What `check` says about the tasks.
     #[must_use]
-    pub fn advice(&self, now: Moment) -> Vec<String> {
+    pub fn advice(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (name, result) in self.all() {
             if result.panics > 0 {
                 lines.push(format!("the task {name} has panicked, and was started again. That is a bug: report it with this member's log"));
             }
-            let lasts = result
-                .failing_since
-                .is_some_and(|at| now.since(at) >= LASTING_FAILURE);
-            if let Some(failure) = result.failure.filter(|_| lasts) {
+            if let Some(failure) = result.lasting_failure {
                 let failure = causes::without_output(&failure);
                 lines.push(format!("the task {name} keeps failing: {failure}"));
             }
@@ -213,24 +219,21 @@ impl Runner {
 
     fn clear_failure(&mut self) {
         self.logged.forget();
-        self.change_result(|it| (it.failing_since, it.failure) = (None, None));
+        self.change_result(|it| (it.failing_since, it.lasting_failure) = (None, None));
     }
 
     fn note_failure(&mut self, line: String) {
-        let warns = self.task.log == Log::Warn;
+        let lasts = self.change_result(|it| it.fail(&line, clock::now()));
+        let warns = lasts || self.task.log == Log::AtOnce;
         match warns && self.logged.is_new_line(&line) {
             true => tracing::warn!(task = self.task.name, "{line}"),
             false => tracing::debug!(task = self.task.name, "{line}"),
         }
-        self.change_result(|it| {
-            it.failing_since.get_or_insert_with(clock::now);
-            it.failure = warns.then_some(line);
-        });
     }
 
-    fn change_result(&self, change: impl FnOnce(&mut TaskResult)) {
+    fn change_result<T>(&self, change: impl FnOnce(&mut TaskResult) -> T) -> T {
         let view = self.view.get();
-        change(lock(&view.tasks().0).entry(self.task.name).or_default());
+        change(lock(&view.tasks().0).entry(self.task.name).or_default())
     }
 }
 
@@ -239,4 +242,27 @@ fn text_of(panic: &dyn Any) -> &str {
     formatted
         .or(panic.downcast_ref::<&str>().copied())
         .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_advice_once_a_much_later_step_has_failed_too() {
+        let (results, begin) = (TaskResults::default(), clock::now());
+        let fail = |after| {
+            lock(&results.0)
+                .entry("defaults")
+                .or_default()
+                .fail("no room", begin + after)
+        };
+        assert!(!fail(Duration::ZERO) && !fail(LASTING_FAILURE / 2));
+        assert!(results.advice().is_empty());
+        assert!(fail(LASTING_FAILURE));
+        assert_eq!(
+            results.advice(),
+            ["the task defaults keeps failing: no room"]
+        );
+    }
 }

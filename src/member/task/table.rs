@@ -4,7 +4,7 @@ use howdah_core::backoff::Backoff;
 use howdah_core::moving;
 use howdah_core::types::Moment;
 
-use self::Log::{Debug, Warn};
+use self::Log::{AtOnce, IfLasting};
 use self::On::{Any, Leader, Primary};
 use self::State::{Move, Pause, StandbyCluster};
 use super::MemberView;
@@ -36,12 +36,12 @@ enum State {
     StandbyCluster,
 }
 
-/// The level at which a failed step is logged.
+/// When a failed step is logged as a warning.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Log {
-    Warn,
+    AtOnce,
     /// The step fails when PostgreSQL does not answer, which the loop reports.
-    Debug,
+    IfLasting,
 }
 
 /// `retry` has the first and the longest pause after a failure, in seconds.
@@ -65,26 +65,26 @@ const fn task(
 /// A worker runs on every member and in every state, because it answers requests, if only to refuse them, or has work in each state. It logs its
 /// own failures, so the runner restarts it only after a panic.
 const fn worker(name: &'static str) -> Task {
-    task(name, Any, &[], (1, 300), Warn)
+    task(name, Any, &[], (1, 300), AtOnce)
 }
 
 #[rustfmt::skip]
 impl Task {
-    //                                      name                on       not in                    retry     log
-    pub const POOLER_ROLE: Task      = task("pooler_role",      Primary, &[Move, StandbyCluster],  (10, 10), Warn);
-    pub const REPLICATION_ROLE: Task = task("replication_role", Primary, &[],                      (10, 10), Warn);
-    pub const COPY_EFFECTS: Task     = task("copy_effects",     Primary, &[],                      (5, 5),   Warn);
-    pub const COPY_WAL: Task         = task("copy_wal",         Primary, &[],                      (1, 1),   Warn);
-    pub const SUBSCRIPTIONS: Task    = task("subscriptions",    Primary, &[Pause, StandbyCluster], (10, 10), Debug);
-    pub const STATISTICS: Task       = task("statistics",       Primary, &[Pause, StandbyCluster], (60, 60), Warn);
-    pub const PREWARM: Task          = task("prewarm",          Primary, &[Pause, StandbyCluster], (60, 60), Warn);
-    pub const DEFAULTS: Task         = task("defaults",         Leader,  &[Pause],                 (1, 10),  Warn);
-    pub const NAME_AT_SOURCE: Task   = task("name_at_source",   Leader,  &[Pause],                 (1, 60),  Warn);
-    pub const CERTIFICATES: Task     = task("certificates",     Any,     &[],                      (8, 8),   Warn);
-    pub const COLLATIONS: Task       = task("collations",       Any,     &[],                      (60, 60), Debug);
-    pub const LOCALES: Task          = task("locales",          Any,     &[],                      (2, 2),   Debug);
-    pub const MEMBERSHIP: Task       = task("membership",       Any,     &[],                      (1, 10),  Warn);
-    pub const SILENT_CLIENTS: Task   = task("silent_clients",   Any,     &[],                      (4, 4),   Warn);
+    //                                      name                on       not in                    retry     warning
+    pub const POOLER_ROLE: Task      = task("pooler_role",      Primary, &[Move, StandbyCluster],  (10, 10), AtOnce);
+    pub const REPLICATION_ROLE: Task = task("replication_role", Primary, &[],                      (10, 10), AtOnce);
+    pub const COPY_EFFECTS: Task     = task("copy_effects",     Primary, &[],                      (5, 5),   AtOnce);
+    pub const COPY_WAL: Task         = task("copy_wal",         Primary, &[],                      (1, 1),   AtOnce);
+    pub const SUBSCRIPTIONS: Task    = task("subscriptions",    Primary, &[Pause, StandbyCluster], (10, 10), IfLasting);
+    pub const STATISTICS: Task       = task("statistics",       Primary, &[Pause, StandbyCluster], (60, 60), AtOnce);
+    pub const PREWARM: Task          = task("prewarm",          Primary, &[Pause, StandbyCluster], (60, 60), AtOnce);
+    pub const DEFAULTS: Task         = task("defaults",         Leader,  &[Pause],                 (1, 10),  AtOnce);
+    pub const NAME_AT_SOURCE: Task   = task("name_at_source",   Leader,  &[Pause],                 (1, 60),  AtOnce);
+    pub const CERTIFICATES: Task     = task("certificates",     Any,     &[],                      (8, 8),   AtOnce);
+    pub const COLLATIONS: Task       = task("collations",       Any,     &[],                      (60, 60), IfLasting);
+    pub const LOCALES: Task          = task("locales",          Any,     &[],                      (2, 2),   IfLasting);
+    pub const MEMBERSHIP: Task       = task("membership",       Any,     &[],                      (1, 10),  AtOnce);
+    pub const SILENT_CLIENTS: Task   = task("silent_clients",   Any,     &[],                      (4, 4),   AtOnce);
 
     pub const BACKUPS: Task             = worker("backups");
     pub const BACKUP_DIRECTORY: Task    = worker("backup_directory");

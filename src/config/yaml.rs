@@ -556,8 +556,18 @@ fn reads_as_other_type(string: &str) -> bool {
         && (string.chars()).all(|c| c.is_ascii_digit() || "-:.+TtZ ".contains(c));
     !plain(string).is_string()
         || ["<<", "=", ".inf", ".nan"].contains(&unsigned.to_lowercase().as_str())
-        || unsigned.bytes().all(|byte| byte.is_ascii_digit())
+        || has_form_of_number(unsigned)
         || is_date
+}
+
+/// Includes numbers that are too large for JSON.
+fn has_form_of_number(unsigned: &str) -> bool {
+    let digits = unsigned.replace('_', "");
+    let is_integer = match digits.split_at_checked(2) {
+        Some(("0x" | "0b", rest)) => rest.bytes().all(|it| it.is_ascii_hexdigit()),
+        _ => digits.bytes().all(|it| it.is_ascii_digit() || it == b':'),
+    };
+    is_integer || digits.contains('.') && digits.parse().is_ok_and(f64::is_infinite)
 }
 
 #[cfg(test)]

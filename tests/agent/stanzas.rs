@@ -254,11 +254,13 @@ fn two_sites_hand_one_stanza_back_and_forth() {
         )
     };
     let mut second = clone_of(&first.nodes[0], dir.path());
-    fs::write(
-        second.nodes[0].data().join("patroni.dynamic.json"),
-        follow(&first),
-    )
-    .unwrap();
+    second.nodes[0].environment.extend([
+        ("PATRONI_STANDBY_CLUSTER_HOST".into(), "127.0.0.1".into()),
+        (
+            "PATRONI_STANDBY_CLUSTER_PORT".into(),
+            first.nodes[0].port.to_string(),
+        ),
+    ]);
     second.nodes[0].start();
     for (old, new, word) in [(&first, &second, "b"), (&second, &first, "c")] {
         let leads_standbys =

@@ -1,7 +1,7 @@
 //! Backups as they depend on the image: its file system, and its release of pgBackRest.
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
-use crate::docker::wait_until;
+use crate::docker::{docker, wait_until};
 
 const WARNING: &str = "/backups is on the container's own file system";
 
@@ -9,11 +9,19 @@ const WARNING: &str = "/backups is on the container's own file system";
 fn backed_up(story: &str, has_volume: bool) -> Cluster {
     let mut cluster = Cluster::start_without_waiting(story, Store::LoneEtcd, 0, &[]);
     let mut settings = cluster.settings(1, 1);
+    let (name, place) = match has_volume {
+        true => ("backups", "/backups"),
+        false => ("data", "/var/lib/postgresql/data"),
+    };
+    let more = ["-v", &format!("{}:{place}", cluster.lab.volume(name))];
+    // A new cluster refuses such a repository, so this one exists before it gets it.
+    if !has_volume {
+        let first = cluster.run_member(1, &settings, &more);
+        first.await_primary();
+        first.container.stop();
+        docker(&["rm", &first.container.full]);
+    }
     settings.push("PATRONI_BACKUP_REPOSITORY=/backups".to_owned());
-    // Any other new cluster refuses to go without a volume.
-    settings.extend((!has_volume).then(|| "PATRONI_THROWAWAY=on".to_owned()));
-    let mount = has_volume.then(|| format!("{}:/backups", cluster.lab.volume("backups")));
-    let more: Vec<&str> = mount.iter().flat_map(|mount| ["-v", mount]).collect();
     let node = cluster.run_member(1, &settings, &more);
     wait_until("there is a backup", TIMEOUT, || {
         backups(&node).contains("\"label\"")

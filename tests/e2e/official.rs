@@ -251,7 +251,7 @@ fn other_hosts_change_nothing_without_the_superusers_password() {
     let db = lab.run("db", &image(), &password, &["-c", "work_mem=5MB"]);
     wait_until("it is healthy", TIMEOUT, || health(&db) == "healthy");
     let address = db.ip().unwrap();
-    let patch = |credentials: &[&str]| {
+    let patch = |address: std::net::IpAddr, credentials: &[&str]| {
         let output = Command::new("curl")
             .args([
                 "-s",
@@ -268,9 +268,9 @@ fn other_hosts_change_nothing_without_the_superusers_password() {
             .output();
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
-    assert_eq!(patch(&[]), "401");
-    assert_eq!(patch(&["-u", "postgres:other"]), "401");
-    assert_eq!(patch(&["-u", "postgres:secret"]), "200");
+    assert_eq!(patch(address, &[]), "401");
+    assert_eq!(patch(address, &["-u", "postgres:other"]), "401");
+    assert_eq!(patch(address, &["-u", "postgres:secret"]), "200");
     assert!(std::net::TcpStream::connect((address, 2222)).is_err());
     assert!(!db.logs().contains("can change the cluster"));
 
@@ -285,8 +285,8 @@ fn other_hosts_change_nothing_without_the_superusers_password() {
         ask(&second, "postgres", "CREATE TABLE written ()").is_ok()
     });
 
-    let configured = [&password[..], &["-e", "PATRONI_NAME=open"]].concat();
-    let open = lab.run("open", &image(), &configured, &[]);
-    wait_until("it is healthy", TIMEOUT, || health(&open) == "healthy");
-    assert_eq!(open.logs().matches("can change the cluster").count(), 1);
+    let configured = [&password[..], &["-e", "PATRONI_NAME=named"]].concat();
+    let named = lab.run("named", &image(), &configured, &[]);
+    wait_until("it is healthy", TIMEOUT, || health(&named) == "healthy");
+    assert_eq!(patch(named.ip().unwrap(), &[]), "401");
 }

@@ -99,7 +99,7 @@ pub(super) async fn await_cluster(
         (.., Some(problem)) => {
             let refuse = || {
                 bail!(
-                    "{problem}. Mount a volume there, or set PATRONI_THROWAWAY=on if the data need not last"
+                    "{problem}. Mount a volume there, or set PATRONI_THROWAWAY=on for a single server whose data need not last"
                 )
             };
             until_cluster_exists(store, roll, refuse).await

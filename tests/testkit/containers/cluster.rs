@@ -222,10 +222,9 @@ impl Cluster {
                     .map(|other| format!("node{other}:2222"));
                 settings.push(format!("PATRONI_RAFT_SELF_ADDR={name}:2222"));
                 settings.push("PATRONI_RAFT_BIND_ADDR=0.0.0.0:2222".to_owned());
-                settings.push(format!(
-                    "PATRONI_RAFT_PARTNER_ADDRS={}",
-                    others.collect::<Vec<_>>().join(",")
-                ));
+                let others = others.collect::<Vec<_>>().join(",");
+                settings
+                    .extend((count > 1).then(|| format!("PATRONI_RAFT_PARTNER_ADDRS={others}")));
             }
         }
         settings

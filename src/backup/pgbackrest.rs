@@ -1,5 +1,6 @@
 //! Runs pgBackRest, at low priority. The program never outlives its caller: dropping a call kills it with all its children.
 
+pub mod abilities;
 mod left_out_note;
 mod own_file;
 pub(crate) mod selection;
@@ -10,13 +11,12 @@ use std::fs;
 use std::io::{self, PipeReader};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use howdah_config::Backup;
 use howdah_config::env::inherited;
 use howdah_config::restore::Restore;
+use howdah_core::cluster::Cluster;
 use howdah_core::secret::Secret;
 use howdah_postgres::Settings;
 use howdah_postgres::process::binaries::{self, ChildKind, ToolError, ToolOutput};
@@ -77,27 +77,10 @@ pub fn configure(backup: &Backup, data_dir: &Path) -> io::Result<()> {
     )
 }
 
-/// Whether the installed pgBackRest has this option. It would warn about an unknown one at every command. It blocks.
-fn knows(command: &str, option: &str) -> bool {
-    let mut help = binaries::command(PROGRAM, ChildKind::Tool).into_std();
-    help.args(["--no-config", "help", command, option])
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    help.status().is_ok_and(|it| it.success())
-}
-
-/// Like [`place`], for a configuration. It adds the options that only some releases of pgBackRest have.
+/// Like [`place`], for a configuration. It adds the options that depend on the installed pgBackRest.
 pub(crate) fn place_configuration(path: &Path, text: &str) -> io::Result<()> {
-    static OPTIONS: LazyLock<String> = LazyLock::new(|| {
-        let all = [
-            // Each file has a cost beyond its size.
-            ("backup", "repo-bundle", "repo1-bundle=y\n"),
-            // From 2.60 on, one damaged page in a backup would stop `restore` and `expire`.
-            ("restore", "checksum-page-error", "checksum-page-error=n\n"),
-        ];
-        String::from_iter(all.iter().filter(|it| knows(it.0, it.1)).map(|it| it.2))
-    });
-    place(path, &text.replacen('\n', &format!("\n{}", *OPTIONS), 1))
+    let options = format!("\n{}", abilities::options()?);
+    place(path, &text.replacen('\n', &options, 1))
 }
 
 /// Like [`configure`], for the cluster that this one is restored from.
@@ -174,11 +157,29 @@ pub async fn list(
     path: &str,
     options: &[&str],
 ) -> Result<String, ProgramError> {
+    let command = list_command(address, repository, path, options);
+    run(command, Some(READ_COMMAND_TIMEOUT)).await
+}
+
+/// Passes the list of a folder and of its `folders` subfolders to `read`, in JSON. It may be longer than what a program may print.
+pub(crate) async fn list_tree<T: Send + 'static>(
+    address: &Address,
+    repository: u32,
+    (path, folders): (&str, u32),
+    read: impl FnOnce(PipeReader) -> T + Send + 'static,
+) -> Result<T, ProgramError> {
+    let command = list_command(address, repository, path, &["--recurse"]);
+    // A bucket gets a request for each folder.
+    let limit = READ_COMMAND_TIMEOUT + Duration::from_secs(folders.into());
+    stream_within(limit, command, read).await
+}
+
+fn list_command(address: &Address, repository: u32, path: &str, options: &[&str]) -> Command {
     let mut command = info_command(address);
     command
         .args(options)
         .args([&format!("--repo={repository}"), "repo-ls", path]);
-    run(command, Some(READ_COMMAND_TIMEOUT)).await
+    command
 }
 
 /// Passes a file of a repository to `read`, decrypted.
@@ -268,6 +269,7 @@ pub(crate) async fn restore_beside(
     spaces: &Path,
     recovery: &[&str],
 ) -> Result<(), ProgramError> {
+    abilities::check_can_read(address, made).await?;
     let mut command = command(address);
     choose(&mut command, made);
     command
@@ -342,7 +344,7 @@ pub struct Primary<'a> {
 }
 
 /// Makes a backup in one repository, and expires old ones there except for `kept` full backups and those that depend on them. `primary` is given if
-/// this member is a replica that makes the backup for the leader.
+/// this member is a replica that makes the backup for the leader. All members of `cluster` must be able to restore it.
 ///
 /// # Errors
 /// Fails if pgBackRest cannot be run or the backup fails.
@@ -353,8 +355,24 @@ pub async fn make(
     kind: Kind,
     kept: u32,
     primary: Option<Primary<'_>>,
+    cluster: Option<&Cluster>,
 ) -> Result<(), ProgramError> {
     let mut command = command(address);
+    if abilities::restores_blocks() {
+        if !abilities::all_restore_blocks(cluster) && given("repo1-block").is_none() {
+            command.env("PGBACKREST_REPO1_BLOCK", "n");
+        }
+    } else if kind != Kind::Full {
+        // An older release would drop what it does not know from the files that it takes over, and report success.
+        let inventory = info(address).await?;
+        if let Some(base) = inventory
+            .backups()
+            .iter()
+            .rfind(|it| it.repository == repository)
+        {
+            abilities::check_can_read(address, base).await?;
+        }
+    }
     connect(&mut command, settings);
     if let Some(primary) = primary {
         reach(&mut command, primary);
@@ -421,29 +439,6 @@ pub async fn serve(
         Ok(_) => ProgramError::Failed(format!("{PROGRAM}'s server has ended")),
         Err(error) => error,
     }
-}
-
-/// Checks whether the installed pgBackRest has a TLS server. If not, the inner `Err` holds the version that it reports.
-///
-/// # Errors
-/// Fails if `pgbackrest version` fails or times out.
-pub(crate) async fn has_server() -> Result<Result<(), String>, ProgramError> {
-    let mut command = binaries::command("nice", ChildKind::Tool);
-    command.args([PROGRAM, "version"]).kill_on_drop(true);
-    let said = run(command, Some(READ_COMMAND_TIMEOUT)).await?;
-    let version = said.trim().to_owned();
-    Ok(match is_recent(&version) {
-        true => Ok(()),
-        false => Err(version),
-    })
-}
-
-/// Whether the version is 2.37 or later. A version that cannot be parsed is assumed to be later.
-fn is_recent(version: &str) -> bool {
-    let number = version.split_whitespace().next_back().unwrap_or_default();
-    let mut parts = number.split('.').map_while(|part| part.parse::<u32>().ok());
-    let version = parts.next().zip(parts.next());
-    version.is_none_or(|version| version >= (2, 37))
 }
 
 /// Whether a backup may have tablespaces, which are restored outside the data directory.
@@ -580,19 +575,21 @@ async fn stream<T: Send + 'static>(
     command: Command,
     read: impl FnOnce(PipeReader) -> T + Send + 'static,
 ) -> Result<T, ProgramError> {
+    stream_within(READ_COMMAND_TIMEOUT, command, read).await
+}
+
+async fn stream_within<T: Send + 'static>(
+    limit: Duration,
+    command: Command,
+    read: impl FnOnce(PipeReader) -> T + Send + 'static,
+) -> Result<T, ProgramError> {
     let (mut from, to) = io::pipe().map_err(not_run)?;
     let reading = tokio::task::spawn_blocking(move || {
         let read = read(from.try_clone()?);
         // A closed pipe would make the program fail, and hide what is wrong with its output.
         io::copy(&mut from, &mut io::sink()).map(|_| read)
     });
-    checked(
-        within(
-            Some(READ_COMMAND_TIMEOUT),
-            binaries::run_into(command, to.into()),
-        )
-        .await?,
-    )?;
+    checked(within(Some(limit), binaries::run_into(command, to.into())).await?)?;
     (reading.await.map_err(io::Error::from).and_then(|it| it)).map_err(not_run)
 }
 
@@ -727,18 +724,6 @@ mod tests {
             let mut command = ending_with(agent);
             let output = command.args(["echo", "started $0"]).output().await;
             assert_eq!(output.unwrap().stdout, printed.as_bytes());
-        }
-    }
-
-    #[test]
-    fn releases_without_a_server_are_known() {
-        for (version, recent) in [
-            ("pgBackRest 2.33", false),
-            ("pgBackRest 2.37", true),
-            ("pgBackRest 2.56.0", true),
-            ("pgBackRest 3.0", true),
-        ] {
-            assert_eq!(is_recent(version), recent, "{version}");
         }
     }
 

@@ -25,6 +25,7 @@ mod trial_schedule;
 mod upkeep;
 mod wal_backlog;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -114,6 +115,7 @@ pub fn start(
         requests,
         asked: None,
         failed: 0,
+        failed_on_base: BTreeSet::new(),
         tried: None,
         away: MissingRepositories::default(),
         histories: Histories::default(),
@@ -149,6 +151,9 @@ struct BackupWorker {
     asked: Option<(LeaderRequest, oneshot::Sender<RequestOutcome>)>,
     /// How many attempts in a row have failed.
     failed: u32,
+    /// The repositories whose next backup is a full one, because one that builds on another has failed. The fault may lie in that other backup,
+    /// as when pgBackRest before 2.60 has stored a file that was truncated meanwhile.
+    failed_on_base: BTreeSet<u32>,
     /// The last trial restore on this member. It is kept here because pgBackRest before 2.41 cannot record it in the repository.
     tried: Option<TrialResult>,
     away: MissingRepositories,

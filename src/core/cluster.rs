@@ -280,6 +280,8 @@ pub struct Member {
     pub slot: Option<String>,
     /// The PEM certificate that the member presents when it makes a backup together with another member (not in Patroni).
     pub certificate: Option<String>,
+    /// The member's pgBackRest restores backups that store only the changed blocks of a file (not in Patroni).
+    pub restores_blocks: bool,
     /// Where the member runs, such as a data centre or an availability zone.
     pub site: Option<String>,
     /// What this member had left unarchived when its primary stopped, until the next leader has taken that into account.

@@ -246,6 +246,8 @@ impl Server for Host {
             data_problem: self.data_problem(),
             slot: (slot != agent.me.slot_name()).then_some(slot),
             certificate: self.certificate(),
+            restores_blocks: self.loaded.config.backup.is_some()
+                && howdah_backup::pgbackrest::abilities::restores_blocks(),
             unarchived: self.custody.keeper.left().cloned(),
             ..Member::unknown(agent.me.clone())
         }

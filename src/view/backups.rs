@@ -4,6 +4,7 @@ pub mod document;
 pub mod extraction;
 pub mod inventory;
 pub mod misnumbered;
+pub mod release;
 pub mod remedies;
 pub mod replica;
 pub mod report;

@@ -200,6 +200,7 @@ pub(crate) fn member(
         wal_link: WalLink::Unknown,
         slot: None,
         certificate: None,
+        restores_blocks: false,
         unarchived: None,
         site: None,
     }

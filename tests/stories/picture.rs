@@ -91,6 +91,7 @@ fn member(who: &str, role: Role) -> Member {
         sends_api_key: false,
         slot: None,
         certificate: None,
+        restores_blocks: false,
         unarchived: None,
         site: None,
         wal_link: WalLink::Unknown,
@@ -762,6 +763,7 @@ impl Picture {
             ["start-timeout", time] => settings.primary_start_timeout = secs(time)?,
             ["stop-timeout", time] => settings.primary_stop_timeout = secs(time)?,
             ["answer-timeout", time] => settings.primary_answer_timeout = secs(time)?,
+            ["fast-failover-timeout", time] => settings.fast_failover_timeout = Some(secs(time)?),
             ["others", hosts] => {
                 settings.standby_hosts = hosts.split(',').map(str::to_owned).collect()
             }

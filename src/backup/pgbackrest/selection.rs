@@ -134,7 +134,7 @@ fn configuration_for(is_wanted: impl Fn(u32) -> bool, main: &Path) -> io::Result
 }
 
 /// The configuration files that the user's variables add.
-fn included_files() -> io::Result<Vec<PathBuf>> {
+pub(super) fn included_files() -> io::Result<Vec<PathBuf>> {
     let default = || Some(Path::new(&given("config-path")?).join("conf.d"));
     let Some(directory) = given("config-include-path")
         .map(PathBuf::from)

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use howdah_core::cluster::Unarchived;
 use howdah_core::stanza::succession::LastCommit;
 use howdah_core::types::history::HistoryEntry;
 use howdah_core::types::{Moment, Segment, Timeline, WallTime};
@@ -31,12 +30,12 @@ pub(crate) struct Histories {
 #[derive(Debug, Clone)]
 pub(crate) struct Listing {
     pub segments: std::sync::Arc<super::gaps::Segments>,
-    /// What the primary had published before they were listed.
-    pub unarchived: Option<Unarchived>,
+    /// The labels of the backups at that time. Expiry follows a change of them.
+    pub backups: Vec<String>,
 }
 
 /// A listing that is quicker than this is never cached.
-const QUICK_LISTING: Duration = Duration::from_secs(5);
+const QUICK_LISTING: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct CacheEntry {
@@ -82,7 +81,7 @@ impl Histories {
         (now < *until).then(|| listing.clone())
     }
 
-    /// Caches a slow listing, so that at most a tenth of the time goes into listing.
+    /// Caches a slow listing of a whole archive, so that at most a tenth of the time goes into such listings.
     pub(crate) fn put_listing(
         &mut self,
         (repository, archive): (u32, &str),
@@ -93,7 +92,7 @@ impl Histories {
         if took > QUICK_LISTING {
             self.listings.insert(
                 (repository, archive.to_owned()),
-                (listing.clone(), made.end + took * 9),
+                (listing.clone(), made.start + CACHE_TTL.max(took * 10)),
             );
         }
     }

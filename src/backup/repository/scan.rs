@@ -153,18 +153,25 @@ async fn read(
 ) -> Result<(), ProgramError> {
     let tree = archive.tree().await?;
     let (key, began) = (archive.key(), clock::now());
-    let listing = match known.listing(key, began) {
-        Some(listing) => listing,
+    let backups = Vec::from_iter(part.backups.iter().map(|it| it.label.clone()));
+    let earlier = known.listing(key, began).filter(|it| it.backups == backups);
+    let updated = match earlier {
+        Some(it) => {
+            archive
+                .update(&it.segments, &tree, part.segment_size())
+                .await?
+        }
+        None => None,
+    };
+    part.segments = match updated {
+        Some(segments) => segments.into(),
         None => {
-            let listing = history_cache::Listing {
-                segments: archive.segments(&tree).await?.into(),
-                unarchived: cluster_facts.unarchived.clone(),
-            };
+            let segments = archive.segments(&tree).await?.into();
+            let listing = history_cache::Listing { segments, backups };
             known.put_listing(key, &listing, began..clock::now());
-            listing
+            listing.segments
         }
     };
-    part.segments = listing.segments;
     part.timelines = tree.timelines().collect();
     let mut read = Archive {
         tree: &tree,
@@ -190,7 +197,7 @@ async fn read(
     };
     let (mut incarnations, mut unarchived) = (
         std::mem::take(&mut part.incarnations),
-        listing.unarchived.as_ref(),
+        cluster_facts.unarchived.as_ref(),
     );
     let mut next: Option<&Incarnation> = None;
     for incarnation in incarnations.iter_mut().rev() {

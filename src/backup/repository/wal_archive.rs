@@ -1,11 +1,10 @@
 //! Reads the files of a stanza's archive, and reads and writes the record beside them.
 
 use std::fs::File;
-use std::io::{self, Seek as _};
+use std::io::{self, BufReader, Seek as _};
 use std::path::Path;
 
 use anyhow::Context as _;
-use futures_util::future::try_join_all;
 use howdah_core::stanza::succession::LastCommit;
 use howdah_core::stanza::{StanzaRecord, wire};
 use howdah_core::types::history::{HistoryEntry, parse_history};
@@ -76,23 +75,32 @@ impl<'a> WalArchive<'a> {
         (self.repository, self.id)
     }
 
-    /// Lists the segments. A large archive is listed folder by folder, because it can have more names than a program may print.
+    /// Lists the segments of all folders.
     pub(crate) async fn segments(&self, tree: &Tree) -> Result<Segments, ProgramError> {
-        const AT_ONCE: usize = 4;
-        /// A folder has at most 4096 segments.
-        const SMALL_ARCHIVE_FOLDERS: usize = 24;
+        let folders = u32::try_from(tree.folders().count()).unwrap_or(u32::MAX);
+        let (path, read) = (self.path(None), |it| {
+            timelines::whole_segments(BufReader::new(it))
+        });
+        let listed = pgbackrest::list_tree(self.address, self.repository, (&path, folders), read);
+        Ok(listed.await?.map_err(unreadable)?.into_iter().collect())
+    }
 
-        let (folders, options) = match tree.folders().count() <= SMALL_ARCHIVE_FOLDERS {
-            true => (vec![None], &["--recurse"][..]),
-            false => (tree.folders().map(Some).collect(), &[][..]),
-        };
-        let mut segments = Segments::new();
-        for folders in folders.chunks(AT_ONCE) {
-            for listed in try_join_all(folders.iter().map(|it| self.list(*it, options))).await? {
-                segments.extend(timelines::whole_segments(&listed).map_err(unreadable)?);
-            }
+    /// Like [`WalArchive::segments`], but lists only the folders that were not complete `earlier`. Returns `None` if that would save little.
+    pub(crate) async fn update(
+        &self,
+        earlier: &Segments,
+        tree: &Tree,
+        segment_bytes: u32,
+    ) -> Result<Option<Segments>, ProgramError> {
+        let (mut segments, open) = complete_folders(earlier, tree.folders(), segment_bytes);
+        if open.len() * 4 > tree.folders().count() {
+            return Ok(None);
         }
-        Ok(segments)
+        for folder in open {
+            let listed = self.list(Some(folder)).await?;
+            segments.extend(timelines::whole_segments(listed.as_bytes()).map_err(unreadable)?);
+        }
+        Ok(Some(segments))
     }
 
     /// Reads the incarnation of the cluster's history that ends with this timeline.
@@ -105,7 +113,7 @@ impl<'a> WalArchive<'a> {
     }
 
     pub(crate) async fn tree(&self) -> Result<Tree, ProgramError> {
-        Ok(Tree::read(&self.list(None, &[]).await?).map_err(unreadable)?)
+        Ok(Tree::read(&self.list(None).await?).map_err(unreadable)?)
     }
 
     /// The entries of a timeline's history file. There are none if that is missing, or a placeholder.
@@ -146,7 +154,7 @@ impl<'a> WalArchive<'a> {
         let Some(folder) = &of.newest else {
             return Ok(None);
         };
-        Ok(NewestSegment::read(&self.list(Some(folder), &[]).await?).map_err(unreadable)?)
+        Ok(NewestSegment::read(&self.list(Some(folder)).await?).map_err(unreadable)?)
     }
 
     /// The last whole segment of a timeline.
@@ -158,8 +166,8 @@ impl<'a> WalArchive<'a> {
         let Some(folder) = tree.last_folder(timeline) else {
             return Ok(None);
         };
-        let all =
-            timelines::whole_segments(&self.list(Some(folder), &[]).await?).map_err(unreadable)?;
+        let all = timelines::whole_segments(self.list(Some(folder)).await?.as_bytes())
+            .map_err(unreadable)?;
         Ok(all.iter().filter_map(|(name, _)| name.parse().ok()).max())
     }
 
@@ -205,7 +213,7 @@ impl<'a> WalArchive<'a> {
     /// Fetches a segment into `directory`. `archive-get` would need a data directory, which a new cluster does not have yet.
     async fn download(&self, segment: Segment, directory: &Path) -> anyhow::Result<()> {
         let name = segment.to_string();
-        let listed = self.list(Some(&name[..16]), &[]).await?;
+        let listed = self.list(Some(&name[..16])).await?;
         let file = timelines::file_of(&listed, &name)?.context("it has expired")?;
         let mut unpacker = binaries::command(
             match file.rsplit('.').next() {
@@ -231,8 +239,8 @@ impl<'a> WalArchive<'a> {
         Ok(())
     }
 
-    async fn list(&self, folder: Option<&str>, options: &[&str]) -> Result<String, ProgramError> {
-        pgbackrest::list(self.address, self.repository, &self.path(folder), options).await
+    async fn list(&self, folder: Option<&str>) -> Result<String, ProgramError> {
+        pgbackrest::list(self.address, self.repository, &self.path(folder), &[]).await
     }
 
     /// The path in the repository of an entry of the archive, or of the archive itself.
@@ -244,4 +252,43 @@ impl<'a> WalArchive<'a> {
 
 fn unreadable(error: impl std::fmt::Display) -> InfoError {
     InfoError::Unreadable(error.to_string())
+}
+
+/// The segments of those `folders` that had all of theirs `earlier`, and the other folders.
+fn complete_folders<'a>(
+    earlier: &Segments,
+    folders: impl Iterator<Item = &'a str>,
+    segment_bytes: u32,
+) -> (Segments, Vec<&'a str>) {
+    let (mut segments, mut open) = (Segments::new(), Vec::new());
+    for folder in folders {
+        let inside = earlier
+            .range(folder.to_owned()..)
+            .take_while(|it| it.0.starts_with(folder));
+        match inside.clone().count() as u64 == (1 << 32) / u64::from(segment_bytes) {
+            true => segments.extend(inside.map(|(name, at)| (name.clone(), *at))),
+            false => open.push(folder),
+        }
+    }
+    (segments, open)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_folders_that_were_complete_are_not_listed_again() {
+        let folders = [1, 2, 3, 4].map(|it| format!("00000001{it:08X}"));
+        let names = folders[..3]
+            .iter()
+            .flat_map(|folder| (0..4).map(move |it| format!("{folder}{it:08X}")));
+        let mut earlier = Segments::from_iter(names.map(|it| (it, WallTime(0))));
+        earlier.remove("000000010000000300000002");
+        // The first has expired, the third had a gap and the fourth is new.
+        let (segments, open) =
+            complete_folders(&earlier, folders[1..].iter().map(String::as_str), 1 << 30);
+        assert_eq!(open, folders[2..]);
+        assert!(segments.len() == 4 && segments.keys().all(|it| it.starts_with(&folders[1])));
+    }
 }

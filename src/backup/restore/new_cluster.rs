@@ -153,6 +153,7 @@ async fn restore_found(
     let settings = cluster.settings;
     let data_dir = &settings.data_dir;
     let Found { backup, range, .. } = found;
+    crate::pgbackrest::abilities::check_can_read(source, backup).await?;
     tracing::info!(
         backup = backup.label,
         "restoring {} from {} up to {}",

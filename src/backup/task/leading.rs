@@ -78,6 +78,10 @@ impl BackupWorker {
             else {
                 continue;
             };
+            let kind = match self.failed_on_base.contains(&there.number) {
+                true => Kind::Full,
+                false => kind,
+            };
             if let Some(reply) = reply.take() {
                 let _gone = reply.send(RequestOutcome::Begun(kind)).is_err();
             }
@@ -149,10 +153,13 @@ impl BackupWorker {
             kept,
         };
         let delegate = self.delegate.clone();
+        let cluster = self.context.view.get().last_cluster().cloned();
         let making = async {
             let making = async {
                 if !delegate.make(spec).await {
-                    pgbackrest::make(&address, settings, there.number, kind, kept, None).await?;
+                    let cluster = cluster.as_deref();
+                    pgbackrest::make(&address, settings, there.number, kind, kept, None, cluster)
+                        .await?;
                 }
                 match expires_singly {
                     true => upkeep::expire(&address, there, retained).await,
@@ -188,9 +195,12 @@ impl BackupWorker {
             }
         };
         if let Err(error) = made {
+            self.failed_on_base
+                .extend((kind != Kind::Full).then_some(there.number));
             update_report(&self.report, |report| report.failures += 1);
             return Err(error.into());
         }
+        self.failed_on_base.remove(&there.number);
         let took = clock::now().since(began).as_secs();
         tracing::info!("backups: made one, {}, in {took} s", kind.word());
         Ok(None)

@@ -157,6 +157,7 @@ impl ReplicaBackupWorker {
             tls_files: &tls_files,
         };
         let (repository, kept) = (task.repository, task.keep);
+        let cluster = self.context.view.get().last_cluster().cloned();
         let making = pgbackrest::make(
             &address,
             &settings,
@@ -164,6 +165,7 @@ impl ReplicaBackupWorker {
             task.kind,
             kept,
             Some(primary),
+            cluster.as_deref(),
         );
         Ok(making.await?)
     }

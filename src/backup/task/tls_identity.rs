@@ -11,6 +11,7 @@ use howdah_core::secret::Secret;
 use howdah_member::task::{MemberView, ViewReceiver};
 use howdah_peers::host_of;
 use howdah_support::clock;
+use howdah_view::backups::release::Release;
 use howdah_view::backups::replica::{COMMON_NAME, Files, TlsIdentity};
 use rcgen::string::Ia5String;
 use rcgen::{CertificateParams, DnType, IsCa, KeyPair, SanType};
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::options::{PROGRAM, WorkDirectory};
-use crate::pgbackrest::{self, place};
+use crate::pgbackrest::{abilities, place};
 
 /// How long a certificate is valid. It is replaced much sooner, after [`RENEWAL_DAYS`], and allows for clocks that differ by a day.
 const CERTIFICATE_VALIDITY: Days = Days::new(60);
@@ -72,14 +73,14 @@ pub(super) async fn keep(
 }
 
 async fn has_server() -> bool {
-    match pgbackrest::has_server().await {
-        Ok(Ok(())) => true,
-        Ok(Err(version)) => {
+    match abilities::installed().await {
+        Ok(Some(version)) if version < Release::WITH_SERVER => {
             tracing::warn!(
-                "backups: PATRONI_BACKUP_FROM=replica needs {PROGRAM} 2.37 or later on every member, and this one has {version}: the leader takes the backups"
+                "backups: PATRONI_BACKUP_FROM=replica needs {PROGRAM} 2.37 or later on every member, and this one has pgBackRest {version}: the leader takes the backups"
             );
             false
         }
+        Ok(_) => true,
         Err(error) => {
             tracing::warn!("backups: this member cannot take part in backups by replicas: {error}");
             false

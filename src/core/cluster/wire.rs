@@ -316,6 +316,7 @@ impl Member {
             wal_link: WalLink::Unknown,
             slot: None,
             certificate: None,
+            restores_blocks: false,
             unarchived: None,
             site: None,
         }
@@ -403,6 +404,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
     member.wal_link = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
     member.certificate = owned("certificate");
+    member.restores_blocks = data.get("restores_blocks").is_some_and(truthy);
     member.unarchived = data.get("unarchived").and_then(unarchived::parse);
     member.site = site_in(&data, "site");
     member
@@ -493,6 +495,10 @@ pub fn member_text(member: &Member) -> String {
     put(
         "sends_api_key",
         member.sends_api_key.then_some(Value::Bool(true)),
+    );
+    put(
+        "restores_blocks",
+        member.restores_blocks.then_some(Value::Bool(true)),
     );
     put("cut", wal_link_value(member.wal_link));
     put("slot", member.slot.as_deref().map(Value::from));

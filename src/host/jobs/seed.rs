@@ -65,6 +65,10 @@ impl JobContext {
             }
         };
         let last = choice::seed(&inventory, &leader, backup.replica_wal)?;
+        if let Err(error) = pgbackrest::abilities::check_can_read(&own, last).await {
+            tracing::warn!("this replica is not created from a backup: {error}");
+            return None;
+        }
         Some(method(own.restore(last, &settings.data_dir)))
     }
 
@@ -93,6 +97,7 @@ impl JobContext {
         }
         let address = Address::of_source(restore, data_dir);
         let found = source::find(restore, &address, &ClusterFacts::default()).await?;
+        pgbackrest::abilities::check_can_read(&address, &found.backup).await?;
         // The recovery must know the source's timeline before it passes the place where that begins.
         let timeline = found
             .restore

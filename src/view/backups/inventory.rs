@@ -9,6 +9,7 @@ use howdah_core::types::{Lsn, PgVersion, Segment, SystemId, Timeline, WallTime};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
+use super::release::Release;
 use super::timelines::{Cause, Gap, Incarnation, after};
 use crate::backups::misnumbered::Misnumbered;
 
@@ -69,6 +70,8 @@ pub struct BackupInfo {
     pub is_kept: bool,
     /// The cluster's last dynamic configuration while this was its newest backup (`howdah_backup::configuration`).
     pub configuration: Option<String>,
+    /// The pgBackRest that made it.
+    pub made_by: Option<Release>,
 }
 
 impl BackupInfo {
@@ -114,6 +117,7 @@ impl BackupInfo {
             start: Lsn(1),
             is_kept: false,
             configuration: None,
+            made_by: None,
             end: Lsn(1),
             timeline: Timeline(1),
             size: 0,
@@ -508,6 +512,7 @@ struct Entry {
     #[serde(default)]
     annotation: BTreeMap<String, String>,
     archive: Option<Range<Option<String>>>,
+    backrest: Option<Maker>,
     database: DatabaseRef,
     #[serde(default)]
     error: Option<bool>,
@@ -519,6 +524,11 @@ struct Entry {
     timestamp: Range<i64>,
     #[serde(rename = "type")]
     kind: String,
+}
+
+#[derive(Deserialize)]
+struct Maker {
+    version: String,
 }
 
 #[derive(Deserialize)]
@@ -711,6 +721,7 @@ fn made(entry: &Entry) -> Option<BackupInfo> {
         Some((time(at)?, reason.to_owned()))
     });
     Some(BackupInfo {
+        made_by: (entry.backrest.as_ref()).and_then(|it| Release::parse(&it.version)),
         repository: entry.database.repository,
         label: entry.label.clone(),
         timeline: Timeline(timeline),
@@ -793,6 +804,7 @@ mod tests {
         let inventory = read(ANSWER).unwrap().repositories.remove(0).parts.remove(0);
         assert_eq!(inventory.owner, "7721959298055336379".parse().ok());
         let made = BackupInfo {
+            made_by: Some(Release(2, 45, 0)),
             repository: 1,
             label: "20261222-030558F".to_owned(),
             kind: Kind::Full,

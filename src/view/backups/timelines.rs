@@ -233,8 +233,10 @@ impl NewestSegment {
 ///
 /// # Errors
 /// Fails if the text is not such a listing.
-pub fn whole_segments(text: &str) -> Result<Vec<(String, WallTime)>, serde_json::Error> {
-    let files: Folder = serde_json::from_str(text)?;
+pub fn whole_segments(
+    text: impl std::io::Read,
+) -> Result<Vec<(String, WallTime)>, serde_json::Error> {
+    let files: Folder = serde_json::from_reader(text)?;
     // A segment's name is followed by its checksum. A file that is still being written ends with `.tmp`.
     let files = files
         .iter()

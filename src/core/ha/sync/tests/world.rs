@@ -508,6 +508,7 @@ pub(super) fn member(index: usize) -> Member {
         sends_api_key: false,
         slot: None,
         certificate: None,
+        restores_blocks: false,
         unarchived: None,
         site: None,
         wal_link: WalLink::Unknown,

@@ -20,7 +20,7 @@ use howdah_core::types::PgVersion;
 use tokio::process::Command;
 
 use self::admission::Admission;
-use self::contents::{Entry, Section};
+use self::contents::{Entry, Stored};
 use self::guards::Guests;
 use self::plan::{Batch, Rights};
 use self::role::LoadingRole;
@@ -32,6 +32,8 @@ use crate::sql::{Session, SqlError, quote_identifier, session_settings};
 
 /// Returns [`Dump::links`] on the source.
 pub const LINKS_SQL: &str = "SELECT inhrelid, inhparent FROM pg_catalog.pg_inherits UNION ALL SELECT oid, tgfoid FROM pg_catalog.pg_trigger";
+
+const CONTENTS_FILE: &str = "toc.dat";
 
 /// A dump in `pg_dump`'s directory format and in its database's encoding.
 #[derive(Debug)]
@@ -88,19 +90,33 @@ pub struct Loader<'a> {
     pub jobs: usize,
 }
 
+/// A load that has read its dump's table of contents.
+struct Load<'a> {
+    loader: &'a Loader<'a>,
+    contents: Stored,
+}
+
 impl Loader<'_> {
-    /// Loads the dump. Its commits do not wait for standbys.
+    /// Loads the dump, which cannot be loaded again afterwards. Its commits do not wait for standbys.
     ///
     /// # Errors
     /// The dump cannot be read, or the server rejects a statement. What has been loaded until then stays.
     pub async fn load(&self) -> anyhow::Result<()> {
-        let (is_of_database, entries): (Vec<_>, Vec<_>) = (self.contents().await?.into_iter())
-            .partition(|it| {
-                it.schema.is_empty()
-                    && (it.kind.starts_with("DATABASE") || it.tag.starts_with("DATABASE "))
-            });
+        let (file, mut entries) = self.contents().await?;
+        let sizes = self.data_sizes().context("list the files of the dump")?;
+        for entry in &mut entries {
+            entry.data_size = sizes.get(&entry.id).copied().unwrap_or_default();
+        }
+        let load = Load {
+            loader: self,
+            contents: Stored::new(file, &entries),
+        };
+        let (is_of_database, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(|it| {
+            it.schema.is_empty()
+                && (it.kind.starts_with("DATABASE") || it.tag.starts_with("DATABASE "))
+        });
         let Destination::NewDatabase { replaces } = self.dump.destination else {
-            return self.load_entries(&entries).await;
+            return load.entries(&entries).await;
         };
         let mut create = self.as_superuser(self.other_database(), None);
         create.args(["--create", "--exit-on-error"]);
@@ -108,7 +124,7 @@ impl Loader<'_> {
             Box::pin(self.evict()).await?;
             create.args(["--clean", "--if-exists"]);
         }
-        self.restore(create, &Vec::from_iter(&is_of_database))
+        load.restore(create, &Vec::from_iter(&is_of_database), false)
             .await?;
 
         // Unlike the superuser, the loading role is subject to the connection limit.
@@ -118,7 +134,7 @@ impl Loader<'_> {
         let database = quote_identifier(self.database);
         let limited = |limit: i32| format!("ALTER DATABASE {database} CONNECTION LIMIT {limit}");
         session.execute(&limited(-1)).await?;
-        self.load_entries(&entries).await?;
+        load.entries(&entries).await?;
         Ok(session.execute(&limited(limit)).await?)
     }
 
@@ -151,10 +167,23 @@ impl Loader<'_> {
         Ok(session)
     }
 
-    async fn contents(&self) -> anyhow::Result<Vec<Entry>> {
+    /// The sizes of the files with rows, which are named after the ID of their entry.
+    fn data_sizes(&self) -> std::io::Result<BTreeMap<u32, u64>> {
+        let mut sizes = BTreeMap::new();
+        for file in fs::read_dir(&self.dump.directory)? {
+            let file = file?;
+            let name = file.file_name();
+            if let Some(Ok(id)) = name.to_string_lossy().split('.').next().map(str::parse) {
+                sizes.insert(id, file.metadata()?.len());
+            }
+        }
+        Ok(sizes)
+    }
+
+    async fn contents(&self) -> anyhow::Result<(Vec<u8>, Vec<Entry>)> {
         const TO_UTF8: &str = "SELECT it, pg_catalog.convert(it, $2::text::name, 'UTF8') FROM pg_catalog.unnest($1::bytea[]) AS it";
 
-        let path = self.dump.directory.join("toc.dat");
+        let path = self.dump.directory.join(CONTENTS_FILE);
         let file = tokio::fs::read(&path).await;
         let file = file.with_context(|| format!("read {}", path.display()))?;
         let unknown = || {
@@ -173,7 +202,7 @@ impl Loader<'_> {
         let encoding = entries.iter().find(|it| it.kind == "ENCODING");
         let encoding = encoding.and_then(|it| it.definition.split('\'').nth(1));
         let Some(encoding) = encoding.filter(|it| !matches!(*it, "UTF8" | "SQL_ASCII")) else {
-            return Ok(entries);
+            return Ok((file, entries));
         };
         let session = self.session(&self.settings.database).await?;
         let rows = session.query(TO_UTF8, &[&foreign, &encoding]).await?;
@@ -182,11 +211,26 @@ impl Loader<'_> {
         let decode = |name: &[u8]| {
             String::from_utf8_lossy(converted.get(name).copied().unwrap_or(name)).into_owned()
         };
-        contents::parse(&file, decode).with_context(unknown)
+        let entries = contents::parse(&file, decode).with_context(unknown)?;
+        Ok((file, entries))
     }
 
-    async fn load_entries(&self, entries: &[Entry]) -> anyhow::Result<()> {
-        let session = self.session(self.database).await?;
+    /// Event triggers do not fire for this command, because their functions may belong to ordinary roles.
+    fn as_superuser(&self, database: &str, more: Option<(&str, &str)>) -> Command {
+        let mut options = vec![
+            ("synchronous_commit", "local"),
+            ("session_replication_role", "replica"),
+        ];
+        options.extend(more);
+        let mut restore = (self.settings).client("dbname", "pg_restore", database, self.version);
+        restore.env("PGOPTIONS", self.settings.program_options(&options));
+        restore
+    }
+}
+
+impl Load<'_> {
+    async fn entries(&self, entries: &[Entry]) -> anyhow::Result<()> {
+        let session = self.loader.session(self.loader.database).await?;
         let superusers = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE rolsuper";
         let superusers = session.query(superusers, &[]).await?;
         let superusers: BTreeSet<String> = superusers.iter().map(|row| row.get(0)).collect();
@@ -196,7 +240,7 @@ impl Loader<'_> {
             name: &format!("{}{:08x}", role::PREFIX, rand::random::<u32>()),
         };
         let mut admission = Admission::default();
-        let plan = plan::plan(entries, self.dump, &superusers);
+        let plan = plan::plan(entries, self.loader.dump, &superusers);
         let mut has_unfilled = false;
         for batch in &plan.first {
             self.load_as_superuser(&session, batch, &mut has_unfilled)
@@ -238,17 +282,24 @@ impl Loader<'_> {
         {
             let part = Batch {
                 section: batch.section,
+                is_small: batch.is_small,
                 entries: entries.to_vec(),
                 rights: None,
             };
             if !entries.iter().any(|it| is_extension(it)) {
-                self.restore_batch(self.as_superuser(self.database, None), &part, has_unfilled)
-                    .await?;
+                self.restore_batch(
+                    self.loader.as_superuser(self.loader.database, None),
+                    &part,
+                    has_unfilled,
+                )
+                .await?;
                 continue;
             }
             let own = OwnSearchPath::of(session).await?;
-            let restore =
-                self.as_superuser(self.database, Some(session_settings::PATH_FOR_EXTENSIONS));
+            let restore = self.loader.as_superuser(
+                self.loader.database,
+                Some(session_settings::PATH_FOR_EXTENSIONS),
+            );
             self.restore_batch(restore, &part, has_unfilled).await?;
             session.execute(&own.restoring_sql()).await?;
         }
@@ -263,7 +314,7 @@ impl Loader<'_> {
         rights: &Rights<'_>,
         has_unfilled: &mut bool,
     ) -> anyhow::Result<()> {
-        let guests = match self.dump.destination {
+        let guests = match self.loader.dump.destination {
             Destination::NewDatabase { .. } => Some(Guests::list(role.session).await?),
             // The dump's schema is the superuser's, and clients are free to change the others.
             Destination::ExistingDatabase { .. } => None,
@@ -274,15 +325,20 @@ impl Loader<'_> {
             // An event trigger of the existing database may need rights that the stand-in lacks.
             role.silence_triggers().await?;
         }
-        let mut login = self.settings.clone();
+        let mut login = self.loader.settings.clone();
         login.superuser.username = Some(role.name.to_owned());
         login.superuser.password = Some(password);
         admission
-            .ensure(role.session, &login, role.name, self.database)
+            .ensure(role.session, &login, role.name, self.loader.database)
             .await?;
         let mut options = login.disabled_timeouts();
         options.push(("synchronous_commit", "local"));
-        let mut restore = login.client("dbname", "pg_restore", self.database, self.version);
+        let mut restore = login.client(
+            "dbname",
+            "pg_restore",
+            self.loader.database,
+            self.loader.version,
+        );
         restore.env("PGOPTIONS", session_settings::options(&options));
         restore.arg("--no-owner");
         self.restore_batch(restore, batch, has_unfilled).await?;
@@ -293,18 +349,6 @@ impl Loader<'_> {
         }
     }
 
-    /// Event triggers do not fire for this command, because their functions may belong to ordinary roles.
-    fn as_superuser(&self, database: &str, more: Option<(&str, &str)>) -> Command {
-        let mut options = vec![
-            ("synchronous_commit", "local"),
-            ("session_replication_role", "replica"),
-        ];
-        options.extend(more);
-        let mut restore = (self.settings).client("dbname", "pg_restore", database, self.version);
-        restore.env("PGOPTIONS", self.settings.program_options(&options));
-        restore
-    }
-
     /// `has_unfilled` records that a superuser's materialized view has stayed unfilled, so that the views on top of it may too.
     async fn restore_batch(
         &self,
@@ -312,32 +356,49 @@ impl Loader<'_> {
         batch: &Batch<'_>,
         has_unfilled: &mut bool,
     ) -> anyhow::Result<()> {
-        if batch.section != Section::PreData {
-            restore.arg(format!("--jobs={}", self.jobs.min(batch.entries.len())));
-        }
+        let jobs = match batch.gains_from_jobs() {
+            true => self.loader.jobs.min(batch.entries.len()),
+            false => 1,
+        };
+        restore.arg(format!("--jobs={jobs}"));
         let may_fail = *has_unfilled || batch.rights.as_ref().is_none_or(|it| it.is_stand_in);
         if !batch.fills_views() || !may_fail {
             restore.arg("--exit-on-error");
-            return self.restore(restore, &batch.entries).await;
+            return self.restore(restore, &batch.entries, jobs > 1).await;
         }
         // Such a view may need both the superuser's rights and an ordinary role's objects. Its rows can be computed again, so none are lost.
-        if let Err(error) = self.restore(restore, &batch.entries).await {
+        if let Err(error) = self.restore(restore, &batch.entries, jobs > 1).await {
             *has_unfilled = true;
             tracing::warn!(
                 "a materialized view in the database {} stays unfilled; run REFRESH MATERIALIZED VIEW if you trust the owners of what it uses: {error:#}",
-                self.database
+                self.loader.database
             );
         }
         Ok(())
     }
 
-    async fn restore(&self, mut restore: Command, entries: &[&Entry]) -> anyhow::Result<()> {
-        let list = self.dump.directory.join("list");
+    async fn restore(
+        &self,
+        mut restore: Command,
+        entries: &[&Entry],
+        is_parallel: bool,
+    ) -> anyhow::Result<()> {
+        let write = |name: &str, content: &[u8]| {
+            let path = self.loader.dump.directory.join(name);
+            fs::write(&path, content).with_context(|| format!("write {}", path.display()))?;
+            anyhow::Ok(path)
+        };
+        // Parallel jobs need the tables' own entries, or they would lock each other out.
+        let contents = match is_parallel {
+            true => self.contents.whole(),
+            false => self.contents.only(entries),
+        };
+        write(CONTENTS_FILE, &contents)?;
         let ids: String = entries.iter().map(|it| format!("{}\n", it.id)).collect();
-        fs::write(&list, ids).with_context(|| format!("write {}", list.display()))?;
+        let list = write("list", ids.as_bytes())?;
         restore
             .args(["--no-tablespaces", "--use-list"])
-            .args([&list, &self.dump.directory]);
+            .args([&list, &self.loader.dump.directory]);
         binaries::run_checked(restore).await?;
         Ok(())
     }

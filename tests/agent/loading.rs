@@ -180,6 +180,19 @@ fn a_harmless_database_with_two_owners_arrives_whole() {
 }
 
 #[test]
+fn tenants_that_need_each_others_tables_arrive_whole() {
+    let source = source_with(include_str!("owners/tenants.sql"));
+    let copy = import_of(&source.nodes[0], &[]);
+    let node = &copy.nodes[0];
+    wait_until("the copy leads", TIMEOUT * 4, || node.is_primary());
+    assert_eq!(contents(node, "shop"), contents(&source.nodes[0], "shop"));
+    assert_eq!(
+        ask(node, "shop", "SELECT nextval('tenant5.orders_id_seq') > 1"),
+        "t"
+    );
+}
+
+#[test]
 fn code_that_replaces_another_roles_table_fails_the_import() {
     let source = source_with(
         "CREATE TABLE versions AS SELECT 1 AS n; SET ROLE ann;

@@ -2,6 +2,8 @@
 //!
 //! `pg_restore --list` cannot be used instead. It separates names with spaces, so an object's name could pass for a part of its owner's.
 
+use std::ops::Range;
+
 /// The order in which the parts of a dump are loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Section {
@@ -27,7 +29,55 @@ pub(super) struct Entry {
     /// The statements that create the object.
     pub(super) definition: String,
     pub(super) depends_on: Vec<u32>,
+    /// Where the entry is in the file.
+    pub(super) bytes: Range<usize>,
+    /// The size of the file with its rows, which the table of contents does not have.
+    pub(super) data_size: u64,
 }
+
+/// The kinds that describe the dump itself.
+const HEADINGS: [&str; 3] = ["ENCODING", "STDSTRINGS", "SEARCHPATH"];
+
+/// A table of contents as it is stored.
+pub(super) struct Stored {
+    file: Vec<u8>,
+    /// Where the number of entries is.
+    count: Range<usize>,
+    headings: Vec<Range<usize>>,
+}
+
+impl Stored {
+    /// `entries` are all that [`parse`] has found in the file.
+    pub(super) fn new(file: Vec<u8>, entries: &[Entry]) -> Stored {
+        let first = entries.first().map_or(file.len(), |it| it.bytes.start);
+        let headings = entries.iter().filter(|it| HEADINGS.contains(&&*it.kind));
+        Stored {
+            count: first - usize::from(file[INT_SIZE_AT]) - 1..first,
+            headings: headings.map(|it| it.bytes.clone()).collect(),
+            file,
+        }
+    }
+
+    pub(super) fn whole(&self) -> Vec<u8> {
+        self.file.clone()
+    }
+
+    /// A table of contents with only these entries. `pg_restore` reads all that it has, however few it loads.
+    pub(super) fn only(&self, entries: &[&Entry]) -> Vec<u8> {
+        let others = entries.iter().filter(|it| !HEADINGS.contains(&&*it.kind));
+        let parts = Vec::from_iter(self.headings.iter().chain(others.map(|it| &it.bytes)));
+        let count = (parts.len() as u64).to_le_bytes();
+        let mut file = self.file[..self.count.start].to_vec();
+        file.extend([0].iter().chain(&count).take(self.count.len()));
+        parts
+            .into_iter()
+            .for_each(|it| file.extend(&self.file[it.clone()]));
+        file
+    }
+}
+
+/// The position of the byte that gives the size of the file's integers.
+const INT_SIZE_AT: usize = 8;
 
 /// Returns the entries in an order in which they can be loaded, or `None` if this is no known format. `decode` converts a name from the dump's
 /// encoding.
@@ -48,6 +98,7 @@ pub(super) fn parse(file: &[u8], mut decode: impl FnMut(&[u8]) -> String) -> Opt
 
     let (mut entries, mut section) = (Vec::new(), Section::PreData);
     for _ in 0..reader.int()? {
+        let start = file.len() - reader.rest.len();
         let id = reader.int()?.try_into().ok()?;
         let _has_data = reader.int()?;
         let _catalog = reader.text()?;
@@ -87,6 +138,8 @@ pub(super) fn parse(file: &[u8], mut decode: impl FnMut(&[u8]) -> String) -> Opt
             owner,
             definition,
             depends_on,
+            bytes: start..file.len() - reader.rest.len(),
+            data_size: 0,
         });
     }
     reader.rest.is_empty().then_some(entries)

@@ -4,6 +4,8 @@
 //! and runs nothing. After that the superuser loads only kinds that evaluate nothing. All others, including kinds that are not known here, are loaded with
 //! the rights of their owner, or by a stand-in if that is a superuser.
 
+mod completion;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::contents::{Entry, Section};
@@ -109,6 +111,8 @@ const ROUTINES: [&str; 3] = ["AGGREGATE", "FUNCTION", "PROCEDURE"];
 
 /// The objects of a batch go to their owner in one transaction, which locks them all.
 const MAX_CREATED_OBJECTS: usize = 500;
+/// Rows that have this size in the dump are loaded in about a second.
+const SMALL_DATA_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Class {
@@ -156,6 +160,8 @@ pub(super) struct Batch<'a> {
     pub(super) entries: Vec<&'a Entry>,
     /// `None` for the superuser.
     pub(super) rights: Option<Rights<'a>>,
+    /// The batch has few entries, and their tables have few rows.
+    pub(super) is_small: bool,
 }
 
 /// The batches in the order in which they are loaded.
@@ -365,6 +371,17 @@ impl<'a> Planner<'a> {
         !entry.owner.is_empty() && !self.superusers.contains(&entry.owner)
     }
 
+    /// Whether these entries are loaded in a moment.
+    fn is_small(&self, entries: &[&'a Entry]) -> bool {
+        let used = entries.iter().flat_map(|it| self.dependencies.of(it));
+        let tables = used.copied().filter(|it| it.kind == "TABLE").collect();
+        let tables = self.children.closure(tables).into_values();
+        let sizes = tables
+            .flat_map(|it| self.users.of(it))
+            .map(|it| it.data_size);
+        entries.len() <= MAX_CREATED_OBJECTS && sizes.sum::<u64>() <= SMALL_DATA_BYTES
+    }
+
     /// What a superuser's entry uses, directly or not. Anyone can mention any object, so an ordinary role's object leads only to others of that role.
     fn reach(&self, entry: &'a Entry) -> Vec<&'a Entry> {
         let counts = |from: &Entry, to: &Entry| !self.is_ordinary(from) || from.owner == to.owner;
@@ -547,10 +564,11 @@ pub(super) fn plan<'a>(
         }
     }
     rest.extend(last);
-    Plan {
-        first,
-        rest: batches(&planner, rest),
+    let mut rest = completion::complete_small_tables(&planner, batches(&planner, rest));
+    for batch in first.iter_mut().chain(&mut rest) {
+        batch.is_small = planner.is_small(&batch.entries);
     }
+    Plan { first, rest }
 }
 
 fn batches<'a>(planner: &Planner<'a>, mut ordered: Vec<&'a Entry>) -> Vec<Batch<'a>> {
@@ -588,6 +606,11 @@ impl Batch<'_> {
         self.entries.iter().all(|it| it.is_refresh())
     }
 
+    /// Whether several sessions save more than it costs to open them. The size of a materialized view is not known.
+    pub(super) fn gains_from_jobs(&self) -> bool {
+        self.section != Section::PreData && (!self.is_small || self.fills_views())
+    }
+
     fn takes(&self, entry: &Entry, rights: Option<&Rights<'_>>) -> bool {
         let is_full = self.section == Section::PreData && self.entries.len() >= MAX_CREATED_OBJECTS;
         self.section == entry.section
@@ -617,6 +640,7 @@ fn append<'a>(batches: &mut Vec<Batch<'a>>, entry: &'a Entry, rights: Option<Rig
             section: entry.section,
             entries: vec![entry],
             rights,
+            is_small: false,
         }),
     }
 }
@@ -625,7 +649,8 @@ fn append<'a>(batches: &mut Vec<Batch<'a>>, entry: &'a Entry, rights: Option<Rig
 mod tests {
     use super::*;
 
-    /// Each line is an entry's kind, name, owner and definition, and the lines on which it depends. Returns each batch as `role: names`.
+    /// Each line is an entry's kind, name, owner and definition, and the lines on which it depends. The definition of rows is their size.
+    /// Returns each batch as `role: names`.
     fn planned(lines: &[(&str, &str, &str, &str, &[u32])]) -> Vec<String> {
         let entries = lines.iter().zip(0..).map(|(line, id)| Entry {
             id,
@@ -634,6 +659,12 @@ mod tests {
             owner: line.2.to_owned(),
             definition: line.3.to_owned(),
             depends_on: line.4.to_vec(),
+            section: match line.0 {
+                "TABLE DATA" => Section::Data,
+                "CONSTRAINT" | "FK CONSTRAINT" => Section::PostData,
+                _ => Section::PreData,
+            },
+            data_size: line.3.parse().unwrap_or_default(),
             ..Entry::default()
         });
         let entries: Vec<Entry> = entries.collect();
@@ -693,6 +724,31 @@ mod tests {
     }
 
     #[test]
+    fn small_tables_without_code_are_completed_in_the_batch_that_creates_them() {
+        let batches = planned(&[
+            ("FUNCTION", "f()", "cat", "", &[]),
+            ("TABLE", "a", "ann", "", &[]),
+            ("TABLE", "b", "bob", "", &[]),
+            ("TABLE", "c", "cat", "", &[0]),
+            ("TABLE DATA", "a", "ann", "100", &[1]),
+            ("TABLE DATA", "b", "bob", "100000000", &[2]),
+            ("TABLE DATA", "c", "cat", "100", &[3]),
+            ("CONSTRAINT", "a key", "ann", "", &[1]),
+            ("FK CONSTRAINT", "a to_b", "ann", "", &[1, 2]),
+        ]);
+        let wanted = [
+            "superuser: f()",
+            "ann: a, a, a key",
+            "bob: b",
+            "cat: c",
+            "bob: b",
+            "cat: c",
+            "ann: a to_b",
+        ];
+        assert_eq!(batches, wanted);
+    }
+
+    #[test]
     fn privileges_are_in_place_before_another_owner_runs_anything() {
         let batches = planned(&[
             ("TABLE", "a", "ann", "", &[]),
@@ -706,8 +762,8 @@ mod tests {
             ("INDEX", "greedy", "bob", "", &[0, 6]),
         ]);
         let wanted = [
-            "ann: a, b",
-            "superuser: TABLE a, s",
+            "ann: a, b, s",
+            "superuser: TABLE a",
             "ann: c",
             "superuser: TABLE c",
             "bob: d, greedy",

@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use howdah_core::timestamps::iso_utc;
 use howdah_core::types::PgVersion;
 use howdah_view::documents;
-use howdah_view::upgrade::{Report, Upgrade, UpgradeRequest, Upgrades};
+use howdah_view::upgrade::{CHECK_TIMEOUT, Report, Upgrade, UpgradeRequest, Upgrades};
 use serde_json::{Map, Value, json};
 
 use super::actions::Answer;
@@ -19,8 +19,6 @@ use super::{Api, BodyRequirement, Context, ask_through, read_object};
 
 /// The timeout for listing the installed binaries.
 const LIST_BINARIES_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for the checks before an upgrade. `pg_upgrade` starts a server for them.
-const UPGRADE_CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for checking the indexes of all databases.
 const INDEX_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -84,7 +82,7 @@ pub(super) async fn post(
         backup,
         reply,
     };
-    let found = ask_through(&upgrades.requests, Some(UPGRADE_CHECK_TIMEOUT), request).await;
+    let found = ask_through(&upgrades.requests, Some(CHECK_TIMEOUT), request).await;
     let found = found.ok_or_else(|| api.text(503, "Checking PostgreSQL timed out"))?;
     let begun = !check && !found.iter().any(|finding| finding.blocks);
     let mut answer = api.json(&documents::UpgradeCheck {

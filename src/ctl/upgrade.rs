@@ -3,17 +3,13 @@
 
 mod undo;
 
-use std::time::Duration;
-
 use clap::Args;
 use howdah_view::documents::{self, UpgradeCheck, Upgrades};
+use howdah_view::upgrade::CHECK_TIMEOUT;
 use serde_json::json;
 
 use super::backups::Leader;
 use super::{ClusterArgument, Done, Failure, Session, error};
-
-/// The timeout for the request. The leader runs `pg_upgrade`'s checks against the running server before it answers.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
 
 #[derive(Debug, Args)]
 pub(super) struct Upgrade {
@@ -53,7 +49,9 @@ impl Session<'_> {
         let peers = target.peers(Vec::new())?;
         let leader = Leader::among(&peers, &view.cluster, "can upgrade it")?;
         let name = &leader.name;
-        let found = ask(&leader, to, true, arguments.no_backup).await?;
+        // The leader checks before it begins, and a check takes as long as the upgrade. So there is a second one only after a question.
+        let begins = arguments.force && !arguments.check;
+        let found = ask(&leader, to, !begins, arguments.no_backup).await?;
         self.show(&found)?;
         if found.findings.iter().any(|finding| finding.blocks) {
             return error(format!("{} stays as it is until that is done", target.name));
@@ -64,17 +62,17 @@ impl Session<'_> {
                 target.name
             ));
         }
-        if !arguments.force {
+        if !begins {
             let question = format!(
-                "Writes to {} will be unavailable for a few seconds. Upgrade it to PostgreSQL {to}?",
+                "Writes to {} will be unavailable for a while. Upgrade it to PostgreSQL {to}?",
                 target.name
             );
             self.screen.confirm_or(&question, "Aborted upgrade")?;
-        }
-        let found = ask(&leader, to, false, arguments.no_backup).await?;
-        if !found.begun {
-            self.show(&found)?;
-            return error(format!("{} stays as it is", target.name));
+            let found = ask(&leader, to, false, arguments.no_backup).await?;
+            if !found.begun {
+                self.show(&found)?;
+                return error(format!("{} stays as it is", target.name));
+            }
         }
         self.screen.line(&format!("{name} upgrades its data"))?;
         let end = |it: documents::Upgrade| match it.seconds_without_writes {
@@ -113,7 +111,7 @@ async fn ask(
 ) -> Result<UpgradeCheck, Failure> {
     let body = json!({"to": to, "check": check, "backup": !no_backup});
     let answer = leader
-        .send("upgrade", Some(&body), REQUEST_TIMEOUT)
+        .send("upgrade", Some(&body), CHECK_TIMEOUT)
         .await
         .map_err(|error| Failure::Error(format!("the leader does not answer: {error}")))?;
     match serde_json::from_str(&answer.body) {

@@ -18,6 +18,7 @@ pub mod receive_stop;
 mod removal;
 pub mod roles;
 mod set_aside;
+pub mod syncing;
 pub mod temporary;
 pub mod unusable;
 

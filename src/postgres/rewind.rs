@@ -159,6 +159,7 @@ pub(crate) async fn run_reporting(
     }
     if result.is_ok() {
         membership::pass_on(record.as_deref(), &settings.data_dir)?;
+        directory::syncing::sync_all(settings).await?;
     }
     if let (Ok(()), Some(before)) = (&result, before)
         && let Some(segment) = replay::lost_segment(request, &before).await
@@ -210,6 +211,7 @@ async fn rewind(
     loop {
         let mut command = command(request);
         command.arg("--progress");
+        command.args(version.at_least(12).then_some("--no-sync"));
         let note = |printed: &[u8]| {
             if let Some((done, total)) = String::from_utf8_lossy(printed)
                 .lines()
@@ -520,6 +522,7 @@ mod tests {
         let programs = root.path().join("bin");
         fs::create_dir(&programs).unwrap();
         let program = programs.join("pg_rewind");
+        std::os::unix::fs::symlink("/bin/true", programs.join("initdb")).unwrap();
         settings.bin_dir = Some(programs);
         let mark = settings.data_dir.join("PG_VERSION");
         fs::write(&mark, "15\n").unwrap();

@@ -1,5 +1,5 @@
 //! Upgrades to another major version in place. `pg_upgrade` creates a new data directory next to the current one, with hard links to the current
-//! table files, so it takes seconds for any amount of data.
+//! table files, so its time depends on the number of tables, and not on their size.
 //!
 //! There are two phases. Everything that can be checked in advance is checked while clients are served ([`Preparation`]). With the server stopped,
 //! only the links are made ([`Prepared::link`]). The upgrade can be reverted until a server has been started on the new directory ([`marks`]).
@@ -17,6 +17,7 @@ use std::io;
 use std::num::NonZero;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use howdah_core::secret::Secret;
 use howdah_core::types::PgVersion;
@@ -27,7 +28,7 @@ use tokio::process::Command;
 use crate::Settings;
 use crate::control::{self, ControlData, ControlError};
 use crate::directory::exchange::{ExchangeError, Replacement};
-use crate::directory::{Removal, disk, remove, with_suffix};
+use crate::directory::{Removal, disk, remove, syncing, with_suffix};
 use crate::files::params::Parameters;
 use crate::files::write::FileError;
 use crate::files::{introspect, render};
@@ -54,6 +55,11 @@ const BOOTSTRAP_SUPERUSER_SQL: &str =
 const TEMPLATE0_SQL: &str =
     "SELECT pg_catalog.to_jsonb(d)::text, pg_catalog.pg_encoding_to_char(d.encoding)::text
     FROM pg_catalog.pg_database AS d WHERE datname = 'template0'";
+
+/// What an upgrade takes for stopping and starting servers.
+const PAUSE_WITHOUT_SCHEMA: Duration = Duration::from_secs(2);
+/// `pg_upgrade` copies the schema as the rehearsal does, and then links each file.
+const PAUSE_PER_REHEARSAL: f32 = 1.25;
 
 /// How many lines of a report of `pg_upgrade` are shown.
 const MAX_REPORT_LINES: usize = 20;
@@ -118,6 +124,8 @@ pub struct PredictedProblems {
     pub stuck_extensions: Vec<String>,
     /// What the new version sorts differently. These indexes are rebuilt while no client can write.
     pub resorted: Vec<StaleObjects>,
+    /// For about how long no client can write, without the rebuilding of indexes.
+    pub pause: Duration,
 }
 
 /// A prepared upgrade, whose new data directory lacks only the data.
@@ -253,6 +261,7 @@ impl Preparation {
             refused: rehearsed.refused,
             stuck_extensions: rehearsed.stuck_extensions,
             resorted,
+            pause: PAUSE_WITHOUT_SCHEMA + rehearsed.took.mul_f32(PAUSE_PER_REHEARSAL),
         })
     }
 
@@ -412,8 +421,8 @@ impl Prepared {
         if !self.added_settings.is_empty() {
             disk::append(&base, &format!("\n{}", self.added_settings))?;
         }
-        // After its own sync, `pg_upgrade` runs the new server once more with `fsync=off`, which rewrites files that crash recovery needs.
-        disk::sync_file_system(&place)?;
+        // The sync of `pg_upgrade` would not do. It then runs the new server once more with `fsync=off`, which rewrites files that crash recovery needs.
+        syncing::sync_all(&self.staged(settings)).await?;
         Ok(gone)
     }
 
@@ -521,6 +530,8 @@ impl Prepared {
                 "--jobs={}",
                 std::thread::available_parallelism().map_or(1, NonZero::get)
             ));
+        let to = crate::directory::major_version(&self.staged(settings).data_dir);
+        command.args(to.is_some_and(|it| it.at_least(15)).then_some("--no-sync"));
         // These options reach both servers, so use only those that the older one has.
         command.env("PGOPTIONS", settings.program_options(&[]));
         // The check connects to the running server, which applies its normal authentication.

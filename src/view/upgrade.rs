@@ -9,6 +9,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub use howdah_postgres::inspection::finding::Finding;
 
+/// How long the checks before an upgrade may take. They copy the whole schema, and give up on a lock after a minute.
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
 /// One member's view of major upgrades.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Report {

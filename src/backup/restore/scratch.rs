@@ -16,6 +16,7 @@ use howdah_postgres::upkeep::subscriptions::NO_WORKERS;
 use howdah_postgres::{Settings, directory};
 use howdah_support::clock;
 use tokio::process::Command;
+use tokio::task::spawn_blocking;
 
 use crate::options::PROGRAM;
 
@@ -88,8 +89,12 @@ impl RestoredServer {
 
     async fn run(&self, more: &[String]) -> Exit {
         let mut needs = Needs::to_recover(&self.settings).await;
+        let data_dir = self.settings.data_dir.clone();
+        let syncing = spawn_blocking(move || directory::syncing::server_setting(&data_dir)).await;
+        let syncing = syncing.into_iter().flatten();
+        let syncing = Vec::from_iter(syncing.map(|(name, value)| format!("{name}={value}")));
         loop {
-            let options = [more, &needs.beyond(more)].concat();
+            let options = [more, &needs.beyond(more), &syncing].concat();
             let ended = binaries::run(self.command(&options)).await?;
             if ended.status.success() || !needs.grow(&self.settings).await {
                 return Ok(ended);

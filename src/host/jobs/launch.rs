@@ -69,6 +69,11 @@ impl JobContext {
             );
             effective.parameters.set("wal_level", "logical");
         }
+        if let Some((name, value)) = directory::syncing::server_setting(&self.settings().data_dir)
+            && effective.parameters.get(name).is_none()
+        {
+            effective.parameters.set(name, value);
+        }
         plan.layout(self.version, way, limits)
     }
 

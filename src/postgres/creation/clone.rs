@@ -421,6 +421,8 @@ fn base_backup_arguments(settings: &Settings, source: &Source, options: &[String
     if !options.iter().any(|option| option == "--progress") {
         arguments.push("--progress".to_owned());
     }
+    // The copy is synced afterwards, in the way that suits it.
+    arguments.extend(source.version.at_least(10).then(|| "--no-sync".to_owned()));
     arguments.extend(options.iter().cloned());
     arguments
 }
@@ -452,7 +454,7 @@ async fn base_backup_once(
     if output.status.success() {
         let (done, total) = progress.bytes();
         progress.set(done.max(total), done.max(total));
-        return Ok(());
+        return Ok(directory::syncing::sync_all(settings).await?);
     }
     let mut lines: Vec<_> = output.stderr.split(['\r', '\n']).map(str::trim).collect();
     lines.retain(|line| !line.is_empty() && parse_progress(line).is_none());
@@ -484,9 +486,9 @@ async fn run_custom(request: &CloneRequest<'_>, method: &CustomMethod) -> anyhow
     let setting = format!("postgresql.{}.command", method.name);
     let command = &method.command;
     hooks::run(&setting, command, &arguments, &environment, None, pending()).await?;
-    // Unlike pg_basebackup, a script may not have synced what is about to count as complete.
+    // A script may not have synced what is about to count as complete.
     if settings.data_dir.exists() {
-        directory::disk::sync_file_system(&settings.data_dir)?;
+        directory::syncing::sync_all(settings).await?;
     }
     Ok(())
 }
@@ -640,7 +642,9 @@ mod tests {
         let source = scene.source.conninfo.with_tcp_timeouts(PG15);
         assert_eq!(
             text,
-            format!("--pgdata={data} -X stream --dbname={source} --progress --checkpoint=spread")
+            format!(
+                "--pgdata={data} -X stream --dbname={source} --progress --no-sync --checkpoint=spread"
+            )
         );
     }
 
@@ -773,6 +777,7 @@ mod tests {
         let programs = scene.settings.data_dir.with_file_name("bin");
         fs::create_dir(&programs).unwrap();
         let program = programs.join("pg_basebackup");
+        std::os::unix::fs::symlink("/bin/true", programs.join("initdb")).unwrap();
         scene.settings.bin_dir = Some(programs);
         for (taking_room, makes_room) in [("diverged", true), ("unrewindable", false)] {
             let taking_room = format!("{data}.{taking_room}");

@@ -61,7 +61,7 @@ async fn planted_upgrade_without_its_sync_is_found() {
     };
     let machine = Machine::mount(root.as_ref(), Layout::Plain);
     programs::install(&machine);
-    power::SKIPS_FILE_SYSTEMS.set(true);
+    power::SKIPS_DATA_DIRECTORIES.set(true);
     let member = Member::new(&machine, Operation::Upgrade);
     let after_the_end = |fault| member.live_through(Some((fault, usize::MAX)));
     after_the_end(Fault::Kill).await.unwrap();

@@ -9,6 +9,7 @@ use std::path::Path;
 use howdah_support::causes::PRINTED;
 
 use crate::Settings;
+use crate::directory::syncing;
 use crate::process::binaries::{ToolError, run_until};
 use crate::process::output::in_message;
 use crate::process::pidfile;
@@ -54,6 +55,7 @@ pub async fn recover(
     options.retain(|(name, _)| name != "archive_mode" && name != "archive_command");
     options.push(("archive_mode".to_owned(), "on".to_owned()));
     options.push(("archive_command".to_owned(), "false".to_owned()));
+    options.extend(syncing::server_setting(data).map(|(name, value)| (name.into(), value.into())));
     options.sort();
     let argument = |(name, value)| format!("--{name}={value}");
     let mut arguments = options.into_iter().map(argument).collect();

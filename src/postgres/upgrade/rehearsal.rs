@@ -37,6 +37,8 @@ const STUCK_EXTENSIONS_SQL: &str = "SELECT name::text FROM pg_catalog.pg_availab
 pub(super) struct RehearsalResult {
     /// The errors, without duplicates.
     pub(super) refused: Vec<String>,
+    /// How long the schema took to copy.
+    pub(super) took: Duration,
     /// The extensions that have no update to their new version, each with its database.
     pub(super) stuck_extensions: Vec<String>,
     /// The work needed for text that the new binaries sort differently, and the affected objects.
@@ -92,8 +94,9 @@ pub(super) async fn rehearse(
     let mut server = ScratchServer::new(&inside, binaries::run(command));
     let rehearsing = async {
         let file = work.join("schema");
+        let began = clock::now();
         let printed = copy_schema(&programs, &inside, &databases, &file, version).await?;
-        let mut refused = refusals(&printed);
+        let (took, mut refused) = (clock::now().since(began), refusals(&printed));
         let (target, mut stuck_extensions) = (Target::local(&inside), Vec::new());
         let is_copied = refused.is_empty();
         for database in databases.iter().filter(|_| is_copied) {
@@ -113,6 +116,7 @@ pub(super) async fn rehearse(
         }
         Ok::<_, UpgradeError>(RehearsalResult {
             refused,
+            took,
             stuck_extensions,
             sorting: sorting::predict(&inside, &rules).await?,
         })
@@ -147,6 +151,7 @@ async fn copy_schema(
             "--binary-upgrade",
             "--quote-all-identifiers",
             "--no-tablespaces",
+            "--lock-wait-timeout=60000",
         ])
         .args(options)
         .arg("--file")

@@ -356,7 +356,11 @@ impl Manifest {
             wal::directory_of(new).join(&self.first_segment).exists(),
             "the bundle has no WAL"
         );
-        Ok(rustix::fs::syncfs(File::open(new)?)?)
+        let new = Settings {
+            data_dir: new.to_owned(),
+            ..old.clone()
+        };
+        Ok(directory::syncing::sync_all(&new).await?)
     }
 
     fn link(&self, name: &str, from: &Path, bytes: u64, to: &Path) -> anyhow::Result<()> {

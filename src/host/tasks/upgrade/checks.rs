@@ -296,6 +296,11 @@ async fn check_server(
             to.major(),
             foreseen.refused.join("; ")
         )));
+    } else {
+        findings.push(note(format!(
+            "writes will stop for about {:.0} s, by the time that a copy of the schema has just taken",
+            foreseen.pause.as_secs_f32()
+        )));
     }
     Ok(findings)
 }

@@ -20,8 +20,8 @@ struct Disks {
 
 thread_local! {
     static DISKS: RefCell<Disks> = RefCell::default();
-    /// A planted fault: the sync of a whole file system does nothing.
-    pub(super) static SKIPS_FILE_SYSTEMS: Cell<bool> = const { Cell::new(false) };
+    /// A planted fault: the sync of a whole data directory does nothing.
+    pub(super) static SKIPS_DATA_DIRECTORIES: Cell<bool> = const { Cell::new(false) };
 }
 
 fn identity(file: &Path) -> Option<(u64, u64)> {
@@ -59,10 +59,20 @@ pub(super) fn sync(file: &Path) {
     }
 }
 
-pub(super) fn sync_file_system(path: &Path) {
-    if SKIPS_FILE_SYSTEMS.get() {
+/// What `initdb --sync-only` does, which follows the links to WAL and tablespaces.
+pub(super) fn sync_data_directory(data_dir: &Path) {
+    if SKIPS_DATA_DIRECTORIES.get() {
         return;
     }
+    let outside = crate::directory::outside::parts(data_dir).unwrap();
+    let places = outside
+        .iter()
+        .map(|it| it.place.as_path())
+        .chain([data_dir]);
+    places.flat_map(files_below).for_each(|it| sync(&it));
+}
+
+pub(super) fn sync_file_system(path: &Path) {
     let device = path.metadata().unwrap().dev();
     for file in files_below(&DISKS.with_borrow(|it| it.root.clone())) {
         if identity(&file).is_some_and(|(it, _)| it == device) {

@@ -72,6 +72,11 @@ async fn program(name: &str, arguments: &[String]) -> io::Result<&'static str> {
         "postgres" if has("ssl_key_file") => return Ok(KEY),
         "postgres" => {}
         "pg_controldata" => return Ok(CONTROL_DATA),
+        "initdb" if has("--sync-only") => {
+            let dir = option("--pgdata").unwrap();
+            step(dir).await?;
+            power::sync_data_directory(dir);
+        }
         "initdb" | "pg_basebackup" => {
             let dir = option("--pgdata").unwrap_or(own);
             create_empty(dir).await?;
@@ -82,7 +87,11 @@ async fn program(name: &str, arguments: &[String]) -> io::Result<&'static str> {
                     symlink(place, dir.join(link))?;
                 }
             }
-            write_cluster(dir, 15).await?;
+            write_version(dir, 15).await?;
+            write_files(dir).await?;
+            if !has("--no-sync") {
+                sync_cluster(dir);
+            }
         }
         "pg_rewind" if has("--dry-run") => {}
         "pg_rewind" => {
@@ -90,7 +99,6 @@ async fn program(name: &str, arguments: &[String]) -> io::Result<&'static str> {
             write_files(own)
                 .await
                 .map_err(|error| io::Error::other(begun(error)))?;
-            sync_cluster(own);
         }
         "pg_upgrade" => {
             step(own).await?;

@@ -57,6 +57,13 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
                 .is_ok_and(|answer| answer == "t")
         });
     }
+    for at in cluster.others(old) {
+        assert!(
+            !cluster.nodes[at]
+                .log()
+                .contains("starting logical decoding")
+        );
+    }
     // These rows are still unconsumed when the leader fails.
     let node = &cluster.nodes[old];
     node.query("INSERT INTO event SELECT generate_series(11, 15)");

@@ -589,17 +589,28 @@ impl Slots {
 }
 
 impl CopyWork {
-    async fn run(self, found: &mut LogicalSlotsReport) {
-        for (name, database, to) in &self.behind {
-            match logical::advance(&self.settings, name, database, *to).await {
+    async fn advance(&self, database: &str, broken: &mut Vec<String>) -> Result<(), SqlError> {
+        let session = logical::session_for_advancing(&self.settings, database).await?;
+        for (name, _, to) in self.behind.iter().filter(|it| it.1 == database) {
+            match logical::advance(&session, name, *to).await {
                 Ok(()) => tracing::debug!(slot = name, %to, "moved the logical slot"),
                 Err(error) if logical::is_broken(&error) => {
                     tracing::warn!(slot = name, "the logical slot is copied again: {error}");
-                    found.broken.push(name.clone());
+                    broken.push(name.clone());
                 }
+                Err(error) if session.is_closed() => return Err(error),
                 Err(error) => {
                     tracing::warn!(slot = name, "the logical slot stays behind: {error}");
                 }
+            }
+        }
+        Ok(())
+    }
+
+    async fn run(self, found: &mut LogicalSlotsReport) {
+        for database in BTreeSet::from_iter(self.behind.iter().map(|it| &it.1)) {
+            if let Err(error) = self.advance(database, &mut found.broken).await {
+                tracing::warn!("the logical slots of the database {database} stay behind: {error}");
             }
         }
         let Some((leader, feedback_slot)) = &self.ask else {

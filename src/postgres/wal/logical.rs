@@ -24,16 +24,14 @@ pub(crate) async fn ask_leader(
         .await
 }
 
-/// Advances the local copy of a logical slot to `to`.
+/// Opens a session in which the slots of a database are advanced.
 ///
 /// # Errors
-/// [`SqlError`] if the connection or the statement fails. See also [`is_broken`].
-pub async fn advance(
+/// [`SqlError`] if the connection fails.
+pub async fn session_for_advancing(
     settings: &Settings,
-    name: &str,
     database: &str,
-    to: Lsn,
-) -> Result<(), SqlError> {
+) -> Result<Session, SqlError> {
     // Decoding from the slot's position may take a long time.
     let session = Target::local(settings)
         .named("Patroni slots")
@@ -41,6 +39,16 @@ pub async fn advance(
         .statement_limit(None)
         .connect()
         .await?;
+    // The server would log several lines for each slot in each cycle. Errors reach the caller.
+    session.execute("SET log_min_messages = fatal").await?;
+    Ok(session)
+}
+
+/// Advances the local copy of a logical slot of the session's database to `to`.
+///
+/// # Errors
+/// [`SqlError`] if the statement fails. See also [`is_broken`].
+pub async fn advance(session: &Session, name: &str, to: Lsn) -> Result<(), SqlError> {
     let statement = "SELECT pg_catalog.pg_replication_slot_advance(slot_name, $2::text::pg_lsn) FROM pg_catalog.pg_replication_slots \
                      WHERE slot_name = $1::text AND NOT active AND confirmed_flush_lsn <= $2::text::pg_lsn";
     session.query(statement, &[&name, &to.to_string()]).await?;

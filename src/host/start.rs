@@ -98,6 +98,12 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     });
     let joined = join_cluster(config, &settings, &api, commands, &guard, &mut signals).await?;
     let store = joined.store.clone();
+    // The loop hears signals only between its turns, and a turn may be waiting for the store.
+    let (mut stop, told) = (Signals::new()?, Arc::downgrade(&store));
+    tokio::spawn(async move {
+        stop.stop().await;
+        told.upgrade().inspect(|store| store.expect_stop());
+    });
     let awaiting = creation::await_cluster(
         config,
         &settings.effective.settings,

@@ -272,6 +272,9 @@ pub trait Dcs: Send + Sync {
     /// Sets new timings, which take effect with the next renewal.
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration);
 
+    /// Called as soon as the process is asked to stop. From then on, a call may fail at once if the store has visibly stopped too.
+    fn expect_stop(&self) {}
+
     /// Called after the last write, before the process exits. A store that runs inside this process hands its duties to the other nodes. This takes
     /// at most three seconds and does not change any key.
     async fn leave(&self) {}

@@ -181,7 +181,7 @@ impl NodeSettings {
             self.append_entries_period,
         );
         if times == DEFAULT_TIMES {
-            Duration::from_millis(250)
+            howdah_support::clock::BEAT / 4
         } else {
             self.append_entries_period * 3 / 2
         }
@@ -313,7 +313,8 @@ impl Access {
     async fn submit(&self, command: &Command, deadline: Moment) -> Result<Outcome, String> {
         match self {
             Access::Member(running) => {
-                let outcome = running.node.submit(command, deadline).await?;
+                let node = &running.node;
+                let outcome = node.unless_last(node.submit(command, deadline)).await?;
                 if let Outcome::Done(index) = outcome {
                     // Wait until the write is applied locally, so that a member reads its own writes on a Raft follower too.
                     let left = howdah_support::clock::now().until(deadline);
@@ -344,7 +345,7 @@ impl Access {
                 let seen = node.seen.load(Ordering::SeqCst);
                 let is_behind = seen == 0 || applied() < seen;
                 if freshness == Freshness::Latest || is_behind || !node.is_recent() {
-                    node.catch_up(deadline).await?;
+                    node.unless_last(node.catch_up(deadline)).await?;
                 }
                 let records = node.records(prefix);
                 node.seen.fetch_max(applied(), Ordering::SeqCst);
@@ -651,6 +652,12 @@ impl Dcs for RaftStore {
     fn step_aside(&self) {
         if let Access::Member(running) = &self.access {
             running.node.step_aside();
+        }
+    }
+
+    fn expect_stop(&self) {
+        if let Access::Member(running) = &self.access {
+            running.node.expect_stop();
         }
     }
 

@@ -154,8 +154,8 @@ fn lifelong_tasks_are_started_by_the_runner() {
         ("src/host/roll_call.rs", 1),
         // This ends when the standbys have followed an upgrade, or after an hour.
         ("src/host/tasks/upgrade/finish.rs", 1),
-        // The agent itself: a timer and a watch that `start` holds, and the API and its way to the loop, whose end fails the health check.
-        ("src/host/start.rs", 3),
+        // The agent itself: a timer, a watch and the wait for a stop in `start`, and the API and its way to the loop, whose end fails the health check.
+        ("src/host/start.rs", 4),
         ("src/host/leadership/failsafe.rs", 2),
     ];
     let mut found = Vec::new();

@@ -122,11 +122,19 @@ impl Console {
         Ok(())
     }
 
-    /// Whether any client besides this session is connected or logging in.
+    /// Whether an application is connected or logging in.
     pub(super) async fn has_clients(&mut self) -> anyhow::Result<bool> {
-        let lists = self.run("SHOW LISTS").await?;
-        Ok((lists.iter())
-            .any(|list| text(list, "list") == Some("used_clients") && number(list, "items") > 1))
+        // A client that completes its login between the two commands is counted by the first.
+        let is_logging_in = |it: &SimpleQueryRow| {
+            text(it, "list") == Some("login_clients") && number(it, "items") > 0
+        };
+        // Howdah's own sessions use the Unix socket. A client whose user is being looked up is in no application's pool.
+        let is_of_client =
+            |it: &SimpleQueryRow| is_of_application(it) || text(it, "addr") != Some("unix");
+        // The list of clients comes last, because it may be long.
+        Ok(self.run("SHOW LISTS").await?.iter().any(is_logging_in)
+            || self.counters().await?.clients_active > 0
+            || self.run("SHOW CLIENTS").await?.iter().any(is_of_client))
     }
 
     /// Keeps PgBouncer from opening server connections until it is resumed or reloaded, and waits for those that are logging in. Returns whether they finished.

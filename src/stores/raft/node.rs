@@ -9,6 +9,7 @@ mod broken_link;
 mod callers;
 mod departure;
 mod formation;
+mod last_to_stop;
 mod listening;
 mod network;
 mod reachability;
@@ -120,6 +121,10 @@ pub(crate) struct Node {
     admission: tokio::sync::Mutex<()>,
     /// Held while this node stands for election to replace a leader that is gone.
     succession: tokio::sync::Mutex<()>,
+    /// The other node of each incoming connection.
+    connected: Mutex<Vec<NodeId>>,
+    /// The process has been asked to stop.
+    expects_stop: watch::Sender<bool>,
     /// This node stops. It accepts no more requests as the leader.
     departing: AtomicBool,
     /// The same until [`Node::hand_over`] returns.
@@ -208,6 +213,8 @@ pub(crate) async fn start(
         reachability: Mutex::default(),
         admission: tokio::sync::Mutex::default(),
         succession: tokio::sync::Mutex::default(),
+        connected: Mutex::default(),
+        expects_stop: watch::Sender::new(false),
         departing: AtomicBool::new(false),
         is_handing_over: AtomicBool::new(false),
         moved_for_link: Mutex::default(),

@@ -698,6 +698,25 @@ async fn leaving_is_quick_for_who_does_not_lead_or_is_alone() {
 }
 
 #[tokio::test]
+async fn a_node_that_stops_waits_for_the_store_only_while_a_majority_is_left() {
+    for survivor_leads in [true, false] {
+        let mut nodes = Nodes::start(3).await;
+        written(&nodes.store(0, "a"), "before").await;
+        let last = (nodes.leader().await + usize::from(!survivor_leads)) % 3;
+        let store = nodes.store(last, "a");
+        store.expect_stop();
+        // Without the leader, this write has to wait for an election.
+        nodes.down((last + 2) % 3).await;
+        assert!(matches!(put(&store, "by two").await, Write::Done(_)));
+        nodes.down((last + 1) % 3).await;
+        let Write::Unknown(error) = put(&store, "alone").await else {
+            panic!("one of three has written");
+        };
+        assert!(error.detail.contains("so has a majority"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn silent_connections_keep_nobody_out() {
     let nodes = Nodes::start(1).await;
     let mut silent = Vec::new();

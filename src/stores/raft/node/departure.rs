@@ -66,7 +66,11 @@ impl Node {
     /// The follower with the longest log is asked to stand for election at once, so that the others need not wait for an election timeout. It gets
     /// votes only by Raft's normal rules. If it does not win, the others elect a leader after their usual timeout.
     pub(crate) async fn depart(&self) {
-        self.hand_over(None, "stops").await;
+        let handing_over = async {
+            self.hand_over(None, "stops").await;
+            Ok(())
+        };
+        let _is_last = self.unless_last(handing_over).await.is_err();
     }
 
     /// Transfers the leadership to this voter, or without one to the best for good. `why` says what this node does, for the log.
@@ -99,7 +103,14 @@ impl Node {
                         && to.is_none_or(|to| to == *id)
                         && heard(id).is_some_and(|(at, _)| at == term)
                 })
-                .max_by_key(|id| (is_likely_to_stay(id), reached(*id), heard(id)))
+                .max_by_key(|id| {
+                    (
+                        self.is_connected(*id),
+                        is_likely_to_stay(id),
+                        reached(*id),
+                        heard(id),
+                    )
+                })
                 .and_then(|id| Some((id, membership.get_node(&id)?.addr.clone())));
             (term, voters, successor)
         };

@@ -103,6 +103,7 @@ impl Node {
             peer,
         } = connection;
         tracing::debug!("raft: {:?} has connected", peer.address);
+        let _presence = super::last_to_stop::Presence::of(self, peer.node);
         let mut work = JoinSet::new();
         loop {
             tokio::select! {

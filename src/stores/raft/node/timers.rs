@@ -28,6 +28,7 @@ impl Node {
     /// Sends heartbeats while this node leads others.
     pub(super) async fn send_heartbeats(&self, raft: &Raft<TypeConfig>) -> Infallible {
         let mut metrics = raft.server_metrics();
+        let mut beats = clock::beats_every(self.settings().heartbeat());
         loop {
             let leading = metrics.wait_for(|it| {
                 it.state == ServerState::Leader && it.membership_config.nodes().count() > 1
@@ -38,7 +39,7 @@ impl Node {
             if !self.is_quiet.load(Ordering::SeqCst) {
                 let _ = raft.trigger().heartbeat().await;
             }
-            sleep(self.settings().heartbeat()).await;
+            beats.tick().await;
         }
     }
 

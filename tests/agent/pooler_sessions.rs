@@ -271,3 +271,40 @@ fn the_pooler_requires_tls_where_the_rules_do() {
     });
     assert!(!logs_in("disable"));
 }
+
+#[test]
+fn a_client_keeps_its_name_without_a_round_trip_and_no_other_gets_it() {
+    let variables = [
+        ("POOLER_SIZE", "1"),
+        (
+            "POSTGRESQL_PARAMETERS",
+            "{log_statement: all, timezone: UTC}",
+        ),
+    ];
+    let (cluster, port) = start_one(&variables);
+    await_pooler(port);
+    let mut config = client_of(port, "postgres", "super", "postgres");
+    in_runtime(async {
+        let nameless = connect(&config).await.unwrap();
+        let shop = connect(config.application_name("it's a shop"))
+            .await
+            .unwrap();
+        shop.batch_execute("SET TimeZone = 'Asia/Tokyo'")
+            .await
+            .unwrap();
+        let own =
+            "SELECT current_setting('application_name') || ', ' || current_setting('TimeZone')";
+        for _ in 0..2 {
+            for _ in 0..5 {
+                assert_eq!(text(&shop, own).await, "it's a shop, Asia/Tokyo");
+            }
+            assert_eq!(text(&nameless, own).await, ", UTC");
+        }
+    });
+    let log = cluster.nodes[0].log();
+    assert_eq!(
+        log.matches("SET application_name='it''s a shop'").count(),
+        2,
+        "{log}"
+    );
+}

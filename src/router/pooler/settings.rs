@@ -38,9 +38,15 @@ const RESET_ALWAYS: &str = "server_reset_query_always";
 /// Does what `DISCARD ALL` does, but keeps the named statements that PgBouncer shares among clients, and their plans. Like any simple query, it
 /// drops the unnamed statement. A connection with statements from SQL `PREPARE` is ended, because `DEALLOCATE` needs their names. So is one on
 /// which the reset fails, because PgBouncer would reuse it.
+///
+/// The settings that drivers send at their login are carried across `RESET ALL` by a cursor, which reads them for its first row. PgBouncer sets them
+/// for a client whose values differ, and would otherwise take a round trip for that in every transaction.
 const RESET_QUERY: &str = "SET exit_on_error = on; SET SESSION AUTHORIZATION DEFAULT; CLOSE ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES; \
     SELECT pg_catalog.pg_advisory_unlock_all(), \
-    (SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) FROM pg_catalog.pg_prepared_statement() WHERE from_sql LIMIT 1); RESET ALL";
+    (SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) FROM pg_catalog.pg_prepared_statement() WHERE from_sql LIMIT 1); \
+DECLARE kept CURSOR FOR SELECT pg_catalog.set_config(pg_catalog.unnest('{application_name,application_name,TimeZone}'::pg_catalog.text[]), \
+pg_catalog.unnest(ARRAY['', pg_catalog.current_setting('application_name'), pg_catalog.current_setting('TimeZone')]), false); \
+MOVE kept; RESET ALL; SET LOCAL exit_on_error = on; MOVE ALL kept";
 
 /// Ends a connection whose reset PgBouncer would not learn of. It would take a client's parameters for still being set, and that client's next
 /// transaction would run in the wrong schema.

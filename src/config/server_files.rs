@@ -153,7 +153,7 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
 pub fn setting(line: &str) -> Option<(String, String)> {
     let line = line.trim();
     let is_of_name = |c: char| c.is_alphanumeric() || matches!(c, '_' | '.' | '$');
-    let end = line.find(|c| !is_of_name(c))?;
+    let end = line.find(|c| !is_of_name(c)).filter(|end| *end > 0)?;
     let (name, rest) = line.split_at(end);
     let rest = rest.trim_start();
     let rest = rest.strip_prefix('=').unwrap_or(rest).trim_start();
@@ -164,7 +164,7 @@ pub fn setting(line: &str) -> Option<(String, String)> {
             .next()?
             .to_owned(),
     };
-    (!name.is_empty()).then(|| (name.to_lowercase(), value))
+    Some((name.to_lowercase(), value))
 }
 
 /// Reads a quoted value up to its closing quote. A doubled quote, or a quote after a backslash, stands for one quote.

@@ -165,7 +165,7 @@ impl Roll {
     pub async fn contradicted(&self) -> Blocker {
         let mut contested_since = None;
         loop {
-            sleep(RECHECK_INTERVAL).await;
+            tokio::time::sleep_until(clock::beat(RECHECK_INTERVAL)).await;
             let nodes = self.members.nodes().await;
             let roll = self.call(ANSWER_TIMEOUT, |_| false).await;
             self.take_notes(&roll).await;

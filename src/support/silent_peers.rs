@@ -11,7 +11,7 @@ use howdah_core::types::Moment;
 
 use crate::clock;
 
-/// How often the table is to be read.
+/// How often to look.
 pub const LOOK_INTERVAL: Duration = clock::BEAT.saturating_mul(4);
 /// The fewest unanswered retransmissions or probes of a silent host. One or two may be lost on a working link.
 const MIN_ATTEMPTS: u32 = 3;
@@ -67,7 +67,11 @@ impl Keepalive {
 
 /// The clients that have left something unanswered in every look since some moment.
 #[derive(Debug, Default)]
-pub struct SilentPeers(BTreeMap<SocketAddr, Silence>);
+pub struct SilentPeers {
+    silent: BTreeMap<SocketAddr, Silence>,
+    /// When the table was last read, and the [`repetitions`] until then.
+    last_read: Option<(Moment, u64)>,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Silence {
@@ -76,15 +80,30 @@ struct Silence {
 }
 
 impl SilentPeers {
-    /// Reads the table, and returns the clients of this local port that have been silent for `limit`.
-    pub async fn look(&mut self, port: u16, limit: Duration) -> Vec<SocketAddr> {
+    /// Returns the clients of this local port that have been silent for as long as `keepalive` allows.
+    pub async fn look(&mut self, port: u16, keepalive: Keepalive) -> Vec<SocketAddr> {
+        let (now, repetitions) = (clock::now(), repetitions());
+        if !self.is_due(now, repetitions, keepalive) {
+            return Vec::new();
+        }
+        self.last_read = repetitions.map(|it| (now, it));
         // A kernel without IPv6 lacks the second file.
         let read = || ["tcp", "tcp6"].map(|it| std::fs::read_to_string(format!("/proc/net/{it}")));
         let tables = tokio::task::spawn_blocking(read).await.into_iter();
         let tables: Vec<String> = tables.flatten().flatten().collect();
         let lines = tables.iter().flat_map(|table| table.lines());
         let connections = lines.filter_map(|line| connection(line, port));
-        self.update(&connections.collect(), clock::now(), limit)
+        self.update(&connections.collect(), clock::now(), keepalive.limit())
+    }
+
+    /// Whether the table may have news. To read it, the kernel walks a hash table that grows with the machine's memory, which takes milliseconds.
+    ///
+    /// No counter tells unanswered keepalives from answered ones. So one reading must fall between the first of them and the end of the connection.
+    fn is_due(&self, now: Moment, repetitions: Option<u64>, keepalive: Keepalive) -> bool {
+        let probing = keepalive.interval.saturating_mul(keepalive.count);
+        let is_known =
+            |(at, before)| repetitions == Some(before) && now.since(at) + LOOK_INTERVAL < probing;
+        !self.silent.is_empty() || !self.last_read.is_some_and(is_known)
     }
 
     fn update(
@@ -93,21 +112,34 @@ impl SilentPeers {
         now: Moment,
         limit: Duration,
     ) -> Vec<SocketAddr> {
-        let before = std::mem::take(&mut self.0);
+        let before = std::mem::take(&mut self.silent);
         for (peer, attempts) in connections.iter().filter(|(_, attempts)| **attempts > 0) {
             // An acknowledgement sets the count back.
             let earlier = before.get(peer).filter(|it| it.attempts <= *attempts);
             let since = earlier.map_or(now, |it| it.since);
             let attempts = *attempts;
-            self.0.insert(*peer, Silence { since, attempts });
+            self.silent.insert(*peer, Silence { since, attempts });
         }
         let is_lost = |it: &Silence| it.attempts >= MIN_ATTEMPTS;
-        let overdue = (self.0.iter()).filter(|(_, it)| is_lost(it) && now.since(it.since) >= limit);
+        let overdue =
+            (self.silent.iter()).filter(|(_, it)| is_lost(it) && now.since(it.since) >= limit);
         // The kernel has given these up, which a process notices only when it next uses the socket.
         let given_up =
             (before.iter()).filter(|(peer, it)| is_lost(it) && !connections.contains_key(peer));
         overdue.chain(given_up).map(|(peer, _)| *peer).collect()
     }
+}
+
+/// How many retransmissions and window probes this network namespace has sent.
+fn repetitions() -> Option<u64> {
+    let counter = |file: &str, name: &str| {
+        // Each line of names is followed by one of values.
+        let text = std::fs::read_to_string(file).ok()?;
+        let pairs = text.lines().zip(text.lines().skip(1));
+        let mut all = pairs.flat_map(|(names, values)| names.split(' ').zip(values.split(' ')));
+        all.find(|it| it.0 == name)?.1.parse::<u64>().ok()
+    };
+    Some(counter("/proc/net/snmp", "RetransSegs")? + counter("/proc/net/netstat", "TCPWinProbe")?)
 }
 
 /// Parses a line of `/proc/net/tcp`. Returns the peer of a connection to `port`, and its unanswered retransmissions and probes.
@@ -167,6 +199,24 @@ mod tests {
             peers.update(&table, now, Duration::from_secs(30)) == [peer]
         });
         looks.map(|(second, _)| second).collect()
+    }
+
+    #[test]
+    fn the_table_is_read_less_often_while_nothing_is_sent_twice() {
+        let at = |second| Moment(Duration::from_secs(second));
+        let mut peers = SilentPeers {
+            last_read: Some((at(0), 7)),
+            ..SilentPeers::default()
+        };
+        let is_due =
+            |it: &SilentPeers, second, count| it.is_due(at(second), count, Keepalive::OF_CLIENTS);
+        assert!(!is_due(&peers, 12, Some(7)));
+        assert!(is_due(&peers, 16, Some(7)), "keepalives may be unanswered");
+        assert!(is_due(&peers, 4, Some(8)) && is_due(&peers, 4, None));
+        let unanswered = BTreeMap::from([("10.0.0.1:1".parse().unwrap(), 1)]);
+        peers.update(&unanswered, at(0), Duration::from_secs(30));
+        assert!(is_due(&peers, 4, Some(7)));
+        assert!(repetitions().is_some());
     }
 
     #[test]

@@ -1,8 +1,6 @@
 //! Ends the sessions whose client's host has stopped answering, so that their locks are released. The server's keepalive settings give the time
 //! limit, which the kernel itself applies only to idle connections (`howdah_support::silent_peers`).
 
-use std::time::Duration;
-
 use anyhow::Context as _;
 use howdah_config::value;
 use howdah_member::task::{Next, Task};
@@ -13,10 +11,10 @@ use tokio::sync::watch;
 
 use super::Context;
 
-fn limit(parameters: &Parameters) -> Option<Duration> {
+fn keepalive(parameters: &Parameters) -> Option<Keepalive> {
     let [idle, interval, count] = Keepalive::PARAMETERS
         .map(|name| value::parse_int(&parameters.get(name)?.into(), Some("s")));
-    Keepalive::read(idle?, interval?, count?).map(Keepalive::limit)
+    Keepalive::read(idle?, interval?, count?)
 }
 
 pub(in crate::host) fn start(context: &Context, parameters: watch::Receiver<Parameters>) {
@@ -25,11 +23,11 @@ pub(in crate::host) fn start(context: &Context, parameters: watch::Receiver<Para
         Task::SILENT_CLIENTS,
         |_| Some(()),
         async move |context| {
-            let Some(limit) = limit(&parameters.borrow()) else {
+            let Some(keepalive) = keepalive(&parameters.borrow()) else {
                 return Ok(Next::Turn);
             };
             let settings = context.settings();
-            let silent = clients.look(settings.port, limit).await;
+            let silent = clients.look(settings.port, keepalive).await;
             let ended = idle::end_lost(&settings, &silent).await;
             let count =
                 ended.context("cannot end the sessions whose client's host does not answer")?;

@@ -318,9 +318,9 @@ impl Upkeep {
                     self.measure(&mut console, &mut census).await;
                     self.publish(&settings);
                 }
-                // The kernel's table is long, so it is read in every other check.
+                // Every other check is often enough. Without a server connection, a silent client holds nothing.
                 looks_at_clients = !looks_at_clients;
-                if looks_at_clients {
+                if looks_at_clients && !self.circumstances.usage.pools.is_empty() {
                     disconnect_silent(&settings, &mut clients, &mut console).await;
                 }
                 let facts = facts.borrow().clone();
@@ -391,7 +391,7 @@ async fn disconnect_silent(
     let (Some(keepalive), Some(port)) = (settings.keepalive(), settings.listen().port) else {
         return;
     };
-    let silent = clients.look(port, keepalive.limit()).await;
+    let silent = clients.look(port, keepalive).await;
     if !silent.is_empty()
         && let Err(error) = console.disconnect(&silent).await
     {

@@ -64,6 +64,9 @@ pub(crate) const MADE_BY_USER: &str = "user";
 pub(crate) const PERMANENT_SLOT_KEYS: [&str; 3] =
     ["permanent_replication_slots", "permanent_slots", "slots"];
 
+/// The loop compares all parameters in each turn, and ten times as many would delay its heartbeats. PostgreSQL has about 400.
+const MAX_PARAMETERS: usize = 5000;
+
 /// Why a document is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the dynamic configuration is not accepted, the previous one stays in force: {0}")]
@@ -292,15 +295,13 @@ pub fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
         None | Some(Value::Null) => {}
         Some(Value::Object(postgresql)) => {
             for key in PARAMETER_KEYS {
-                if postgresql
-                    .get(key)
-                    .is_some_and(|parameters| !parameters.is_object() && !parameters.is_null())
-                {
-                    found.push((
-                        format!("postgresql.{key}"),
-                        "is not a dictionary".to_owned(),
-                    ));
-                }
+                let fault = match postgresql.get(key) {
+                    None | Some(Value::Null) => continue,
+                    Some(Value::Object(all)) if all.len() <= MAX_PARAMETERS => continue,
+                    Some(Value::Object(_)) => format!("has more than {MAX_PARAMETERS} entries"),
+                    Some(_) => "is not a dictionary".to_owned(),
+                };
+                found.push((format!("postgresql.{key}"), fault));
             }
         }
         Some(_) => found.push(("postgresql".to_owned(), "is not a dictionary".to_owned())),
@@ -837,7 +838,13 @@ mod tests {
 
     #[test]
     fn unacceptable_documents() {
+        let with_parameters = |count| {
+            let all = Map::from_iter((0..count).map(|it| (format!("app.p{it}"), json!(1))));
+            json!({"postgresql": {"parameters": all}})
+        };
+        assert!(Dynamic::read(with_parameters(MAX_PARAMETERS).as_object().unwrap()).is_ok());
         for document in [
+            with_parameters(MAX_PARAMETERS + 1),
             json!({"ttl": "soon"}),
             json!({"postgresql": {"parameters": [1]}}),
             json!({"postgresql": 5}),

@@ -1,5 +1,7 @@
 //! What a change of the dynamic configuration does beyond what its diff shows.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value};
 
 use super::{Config, Dynamic, ignored, value};
@@ -21,7 +23,7 @@ pub fn of_change(
         let adjusted = Dynamic::read(document).map(|it| it.1).unwrap_or_default();
         [adjusted, ignored::of_dynamic(document)].concat()
     };
-    let (known, mut lines) = (warnings(before), warnings(after));
+    let (known, mut lines) = (BTreeSet::from_iter(warnings(before)), warnings(after));
     lines.retain(|it| !known.contains(it));
     for key in RULE_KEYS {
         let rules = |document, key| {
@@ -46,11 +48,11 @@ pub fn of_change(
             lines.push(format!("postgresql.{key} replaces the rules in pg_hba.conf, so it must list every rule that clients and standbys need"));
             continue;
         };
-        let is_kept = |rule: &&String| {
-            new.iter()
-                .any(|it| crate::hba::fields(it) == crate::hba::fields(rule))
-        };
-        for rule in old.iter().filter(|it| !is_kept(it)) {
+        let kept = BTreeSet::from_iter(new.iter().map(|it| crate::hba::fields(it)));
+        for rule in old
+            .iter()
+            .filter(|it| !kept.contains(&crate::hba::fields(it)))
+        {
             lines.push(format!("this removes the access rule `{rule}`; clients that need it are locked out unless postgresql.{key} lists it"));
         }
     }

@@ -12,8 +12,8 @@ use serde_json::{Map, Number, Value};
 pub const MAX_DEPTH: usize = 100;
 const MAX_NODES: usize = 200_000;
 const MAX_BYTES: usize = super::text::MAX_BYTES;
-/// The parser holds all tokens of a bracket before it reports the first one, which takes up to 200 times the size of the text.
-const MAX_TEXT_BYTES: usize = 1 << 20;
+/// The parser holds all tokens of a bracket before it reports the first one, which takes up to 260 times the size of the text.
+const MAX_TEXT_BYTES: usize = 512 << 10;
 
 /// It does not name the tag, which may be a password without quotes.
 const UNKNOWN_TAG: &str = "this tag is not supported; put a text that begins with ! in quotes";
@@ -57,7 +57,7 @@ pub(crate) fn parse_with_keys(text: &str) -> Result<(Value, Vec<Written>), YamlE
         return Err(YamlError {
             line: 1,
             column: 1,
-            reason: format!("the document is larger than {} MB", MAX_TEXT_BYTES >> 20),
+            reason: format!("the document is larger than {} KiB", MAX_TEXT_BYTES >> 10),
         });
     }
     let mut builder = Builder {
@@ -711,6 +711,6 @@ mod tests {
         let long = format!("a: {}", "x".repeat(MAX_TEXT_BYTES - 3));
         assert!(parse(&long).is_ok());
         let error = parse(&(long + "x")).unwrap_err();
-        assert_eq!(error.reason, "the document is larger than 1 MB");
+        assert_eq!(error.reason, "the document is larger than 512 KiB");
     }
 }

@@ -1,6 +1,7 @@
 //! Applies configuration changes at run time to the core and to PostgreSQL. They come from the store's dynamic document, or from the local files on
 //! SIGHUP. PostgreSQL is reloaded, which is enough for a setting such as `work_mem`. One that needs a restart is published as pending.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,6 +95,16 @@ pub(super) fn core_settings(
     }
 }
 
+/// The first warnings, and the number of the others. The loop waits for the log, and a configuration may have any number of faults.
+fn at_most_a_page<'a>(mut warnings: impl Iterator<Item = &'a String>) -> Vec<String> {
+    const MAX_LINES: usize = 200;
+
+    let mut lines = Vec::from_iter(warnings.by_ref().take(MAX_LINES).cloned());
+    let more = warnings.count();
+    lines.extend((more > 0).then(|| format!("there are {more} more warnings")));
+    lines
+}
+
 /// Tells init which router to run. During a move there is none, so that a client that lists several addresses finds the ports shut, and goes on to the source.
 pub(super) fn want_router(guard: &Guard, config: &Config, dynamic: &Dynamic) {
     let router = howdah_router::fingerprint(config);
@@ -124,10 +135,9 @@ impl Host {
                     &self.loaded.config,
                     &dynamic,
                 ));
-                for warning in warnings
-                    .iter()
-                    .filter(|it| !self.applied.warnings.contains(it))
-                {
+                let known = BTreeSet::from_iter(&self.applied.warnings);
+                let new = warnings.iter().filter(|it| !known.contains(it));
+                for warning in at_most_a_page(new) {
                     tracing::warn!("dynamic configuration: {warning}");
                 }
                 self.applied.warnings = warnings;
@@ -279,7 +289,7 @@ impl Host {
             Effective::build(&self.loaded.config, &self.dynamic, self.applied.role);
         let bootstrap = &self.loaded.config.bootstrap;
         self.server_files.apply_overrides(&mut effective, bootstrap);
-        for warning in warnings {
+        for warning in at_most_a_page(warnings.iter()) {
             tracing::warn!("{warning}");
         }
         let may_rewind = self.instance.rewindable();

@@ -70,7 +70,8 @@ bench: $(if $(IMAGE),,image) ## Measure failover, size and speed; ONLY=patroni,r
 	@case ",$(ONLY)," in ,,|*,images,*) $(MAKE) --no-print-directory binary && for major in 13 15 18; do PG_MAJOR=$$major docker/image.sh howdah || exit 1; done ;; esac
 	@case ",$(ONLY)," in ,,|*,patroni,*) tests/interop/fetch.sh patroni && docker/image.sh patroni ;; esac
 	@case ",$(ONLY)," in *,move,*) $(MAKE) --no-print-directory binary && PG_MAJOR=15 docker/image.sh howdah ;; esac
-	@case ",$(ONLY)," in ,,|*,upgrade,*) $(MAKE) --no-print-directory binary && PG_MAJOR=15 docker/image.sh howdah && PG_OLDER=15 docker/image.sh howdah howdah:pg17-upgrade ;; esac
+	@case ",$(ONLY)," in ,,|*,upgrade,*|*,ratios,*) $(MAKE) --no-print-directory binary && PG_MAJOR=15 docker/image.sh howdah && PG_OLDER=15 docker/image.sh howdah howdah:pg17-upgrade ;; esac
+	@case ",$(ONLY)," in ,,|*,ratios,*) tests/interop/fetch.sh s3 && tests/last-release.sh release >/dev/null ;; esac
 	@HOWDAH_IMAGE=$(IMAGE) ONLY=$(ONLY) cargo bench --profile $(or $(CLIENT),fast) --bench cluster
 
 settings: ## Regenerate the table of variables in docs/settings.md

@@ -1,10 +1,11 @@
 #!/bin/sh
 # Prints a directory with the last release's program, `howdah`, and its Helm chart, `chart`. The first call builds the program from the commit in
-# tests/released/last.txt, which takes some minutes.
+# tests/released/last.txt, which takes some minutes. With the argument `release`, the program is optimised, for benchmarks.
 set -eu
 cd "$(dirname "$0")/.."
 commit=$(cat tests/released/last.txt)
-root=$PWD/target/last-release
+profile=${1:-debug}
+root=$PWD/target/last-release${1:+-optimised}
 mkdir -p "$root"
 # Tests that start at the same time wait for one build.
 exec 9>"$root/lock"
@@ -22,9 +23,9 @@ if [ ! -d "$root/$commit" ]; then
     trap 'git worktree remove --force "$work/source"; rm -rf "$work"' EXIT
     HOWDAH_GLIBC=$(docker/glibc.sh 17)
     export HOWDAH_GLIBC
-    (cd "$work/source" && CARGO_INCREMENTAL=0 cargo build --locked --bin howdah --target-dir "$work/target" >&2 9>&-)
+    (cd "$work/source" && CARGO_INCREMENTAL=0 cargo build ${1:+--release} --locked --bin howdah --target-dir "$work/target" >&2 9>&-)
     mkdir "$work/done"
-    mv "$work/target/debug/howdah" "$work/source/compose/kubernetes/chart" "$work/done"
+    mv "$work/target/$profile/howdah" "$work/source/compose/kubernetes/chart" "$work/done"
     mv "$work/done" "$root/$commit"
 fi
 echo "$root/$commit"

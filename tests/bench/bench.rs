@@ -8,6 +8,7 @@
 //! | KILLS | how often each leader fault is repeated in `takeover`, `death` and `silence` (20) |
 //! | TIMINGS | the short lease: `ttl`, `loop_wait` and `retry_timeout` in seconds (5,1,2; Patroni accepts no `ttl` below 20) |
 //! | SIZES | the dirty buffers and WAL in `loaded`, in multiples of 400 MB (1,4) |
+//! | FEATURES | the features that `ratios` measures, such as `backups,import` (all) |
 //! | BESIDE | an image whose killed leader `hosts` measures too, in turns with this one |
 //! | IMAGE | another image to measure |
 
@@ -33,6 +34,7 @@ mod outage;
 mod patroni;
 mod processes;
 mod production;
+mod ratios;
 mod report;
 mod requests;
 mod rest;
@@ -52,7 +54,7 @@ use report::Report;
 /// The name of a part of the benchmark, and the function that measures its rows. The `usize` is the number of repetitions.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 21] = [
+const PARTS: [Part; 22] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
@@ -74,6 +76,7 @@ const PARTS: [Part; 21] = [
     ("cluster", test_cluster::measure),
     ("upgrade", upgrade::measure),
     ("move", moving::measure),
+    ("ratios", ratios::measure),
 ];
 
 fn main() {

@@ -14,6 +14,8 @@ use crate::scene::short_lease;
 enum Column {
     Range,
     Slowest,
+    /// The figure of a peer, and the ratio to it.
+    Peer,
 }
 
 pub(crate) struct Report {
@@ -53,9 +55,26 @@ impl Report {
 
     /// Adds a row with a single value, such as a count.
     pub(crate) fn fact(&mut self, what: &str, fact: &str) {
-        let column = self.column.unwrap_or(Column::Range);
+        let column = self
+            .column
+            .filter(|it| *it != Column::Peer)
+            .unwrap_or(Column::Range);
         self.print(column, &format!("| {what} | {fact} | |"));
         self.rows.push(json!({"row": what, "fact": fact}));
+    }
+
+    /// Adds a row with Howdah's median, that of `peer`, and their ratio. Each run has both figures.
+    pub(crate) fn ratio(&mut self, what: &str, unit: &str, peer: &str, runs: &[[f64; 2]]) {
+        let [ours, theirs] = [0, 1].map(|side| {
+            let mut values = Vec::from_iter(runs.iter().map(|it| it[side]));
+            values.sort_by(f64::total_cmp);
+            percentile(&values, 50)
+        });
+        let (own, other, ratio) = (figure(ours), figure(theirs), ours / theirs);
+        let row = format!("| {what} | {own} {unit} | {peer}: {other} {unit} | {ratio:.2} |");
+        self.print(Column::Peer, &row);
+        self.rows
+            .push(json!({"row": what, "unit": unit, "peer": peer, "ratio": ratio, "values": runs}));
     }
 
     fn add(&mut self, column: Column, what: &str, unit: &str, mut values: Vec<f64>) {
@@ -69,8 +88,8 @@ impl Report {
         };
         let beside = match column {
             Column::Slowest => format!(" {} {unit}", figure(percentile(&values, 99))),
-            Column::Range if figure(*first) == figure(*last) => String::new(),
-            Column::Range => format!(" {} … {}", figure(*first), figure(*last)),
+            _ if figure(*first) == figure(*last) => String::new(),
+            Column::Range | Column::Peer => format!(" {} … {}", figure(*first), figure(*last)),
         };
         let median = percentile(&values, 50);
         self.print(
@@ -84,13 +103,11 @@ impl Report {
     fn print(&mut self, column: Column, row: &str) {
         if self.column != Some(column) {
             self.column = Some(column);
-            let beside = match column {
-                Column::Range => "range",
-                Column::Slowest => "99th percentile",
-            };
-            self.line(&format!(
-                "\n| what | median | {beside} |\n| --- | --- | --- |"
-            ));
+            self.line(match column {
+                Column::Range => "\n| what | median | range |\n| --- | --- | --- |",
+                Column::Slowest => "\n| what | median | 99th percentile |\n| --- | --- | --- |",
+                Column::Peer => "\n| what | Howdah | beside | ratio |\n| --- | --- | --- | --- |",
+            });
         }
         self.line(row);
     }

@@ -30,6 +30,33 @@ struct Way {
 }
 
 pub(crate) fn measure(report: &mut Report, runs: usize) {
+    let ways = compare(runs);
+    for way in &ways {
+        report.medians(way.name, "per second", way.rates.clone());
+    }
+    for (way, name) in ways[1..].iter().zip(["the router", "HAProxy"]) {
+        report.medians(
+            &format!("CPU time of {name} per 1,000 queries"),
+            "ms",
+            way.costs.clone(),
+        );
+    }
+}
+
+/// The row of the part `ratios`. Its runs are short and differ much, so there are more of them.
+pub(crate) fn measure_ratio(report: &mut Report, runs: usize) {
+    let [_, router, haproxy] = compare(runs.max(5));
+    let rates = router.rates.into_iter().zip(haproxy.rates);
+    let rates = Vec::from_iter(rates.map(<[f64; 2]>::from));
+    report.ratio(
+        "selects through the router",
+        "per second",
+        "HAProxy",
+        &rates,
+    );
+}
+
+fn compare(runs: usize) -> [Way; 3] {
     let cluster = Cluster::start("bench-router", Store::LoneEtcd, 1, &[]);
     let node = &cluster.nodes[0];
     let lab = &cluster.lab;
@@ -79,16 +106,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
             way.take(&client);
         }
     }
-    for way in &ways {
-        report.medians(way.name, "per second", way.rates.clone());
-    }
-    for (way, name) in ways[1..].iter().zip(["the router", "HAProxy"]) {
-        report.medians(
-            &format!("CPU time of {name} per 1,000 queries"),
-            "ms",
-            way.costs.clone(),
-        );
-    }
+    ways
 }
 
 /// Starts a container for pgbench in the cluster's network, so that it connects like any other client.
@@ -110,14 +128,16 @@ impl Way {
             ])
             .unwrap();
         let cost = spent() - before;
-        let number = |label: &str| -> f64 {
-            let rest = said.lines().find_map(|line| line.strip_prefix(label));
-            let word = rest.and_then(|rest| rest.split_whitespace().next());
-            let number = word.and_then(|word| word.split('/').next()?.parse().ok());
-            number.unwrap_or_else(|| panic!("no {label:?} in {said}"))
-        };
-        self.rates.push(number("tps ="));
-        let transactions = number("number of transactions actually processed:");
+        self.rates.push(number(&said, "tps ="));
+        let transactions = number(&said, "number of transactions actually processed:");
         self.costs.push(cost / transactions * 1000.0);
     }
+}
+
+/// The number after `label` in what pgbench has printed.
+pub(crate) fn number(said: &str, label: &str) -> f64 {
+    let rest = said.lines().find_map(|line| line.strip_prefix(label));
+    let word = rest.and_then(|rest| rest.split_whitespace().next());
+    let number = word.and_then(|word| word.split('/').next()?.parse().ok());
+    number.unwrap_or_else(|| panic!("no {label:?} in {said}"))
 }

@@ -24,7 +24,10 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
     for (size, scale) in [("300 MB", 20), ("3 GB", 200)] {
         for (mode, strict) in [("quorum", "false"), ("strict quorum", "true")] {
-            let values = (0..runs).map(|_| of_three_members(scale, strict)).collect();
+            let fill = format!("pgbench -qiU postgres -I dtGvp -s {scale} postgres");
+            let values = (0..runs)
+                .map(|_| of_three_members(&fill, strict).0)
+                .collect();
             report.medians(
                 &format!("three members with {size}, {mode} commits"),
                 "s",
@@ -34,8 +37,9 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
 }
 
-/// Like `without_writes`, for a cluster with two standbys. The client writes until they have followed.
-fn of_three_members(scale: u32, strict: &str) -> f64 {
+/// Like `without_writes`, for a cluster with two standbys. The client writes until they have followed. `fill` is the script that
+/// makes the data. It also returns what the command has printed.
+pub(crate) fn of_three_members(fill: &str, strict: &str) -> (f64, String) {
     let strict = format!("PATRONI_SYNCHRONOUS_MODE_STRICT={strict}");
     // The load takes all the machine has, and must not cost the leader its lease.
     let settings = [
@@ -59,13 +63,7 @@ fn of_three_members(scale: u32, strict: &str) -> f64 {
         cluster.await_healthy();
         await_quorum(&cluster.nodes);
         if image == image_of_major(15) {
-            cluster
-                .primary()
-                .container
-                .shell(&format!(
-                    "pgbench -qiU postgres -I dtGvp -s {scale} postgres"
-                ))
-                .unwrap();
+            cluster.primary().container.shell(fill).unwrap();
             for node in [cluster.primary()].into_iter().chain(&cluster.nodes) {
                 node.container
                     .shell("psql -qU postgres -c checkpoint")
@@ -76,14 +74,14 @@ fn of_three_members(scale: u32, strict: &str) -> f64 {
     let leader = cluster.primary();
     let recorder = Recorder::every(FINE, leader, &cluster.all());
     recorder.written_after(clock::now(), TIMEOUT);
-    leader
+    let said = leader
         .container
         .exec(&["patronictl", "upgrade", "17", "--force"])
         .unwrap();
     cluster.await_healthy();
     await_quorum(&cluster.nodes);
     recorder.written_after(clock::now(), TIMEOUT);
-    longest_gap(&recorder.finish()).as_secs_f64()
+    (longest_gap(&recorder.finish()).as_secs_f64(), said)
 }
 
 /// Upgrades a database with `scale` times 100,000 `pgbench` accounts. Returns the longest time without a write, in seconds.

@@ -40,7 +40,6 @@ mod released;
 mod root_image;
 mod services;
 mod silent_hosts;
-mod slow_network;
 mod standby_cluster;
 mod start_pages;
 mod store_trouble;

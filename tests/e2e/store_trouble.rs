@@ -9,7 +9,7 @@ use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::wait_until;
-use crate::slow_network::DelayProxy;
+use testkit::containers::slow_network::DelayProxy;
 
 /// A time that is longer than the lease of these clusters.
 const LONGER_THAN_TTL: Duration = Duration::from_secs(8);

@@ -14,7 +14,7 @@ use testkit::recorder::{Addresses, Recorder};
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_lifelines, await_quorum};
 use crate::docker::{Container, docker, image, wait_for, wait_until};
-use crate::slow_network::DelayProxy;
+use testkit::containers::slow_network::DelayProxy;
 
 const QUORUM: &str = "PATRONI_SYNCHRONOUS_MODE=quorum";
 const SETTINGS: [&str; 4] = [

@@ -6,3 +6,4 @@ pub mod docker;
 pub mod kubernetes;
 pub mod moving;
 pub mod production;
+pub mod slow_network;

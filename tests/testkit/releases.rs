@@ -1,6 +1,6 @@
 //! The last release's program and chart, and the data that releases have stored.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::containers::docker::{Lab, docker, docker_output, image};
@@ -11,19 +11,23 @@ pub fn stored(archive: &str) -> String {
 }
 
 /// The directory with the last release's `howdah` and `chart`. The first call in a checkout builds them.
-fn last_release() -> PathBuf {
+fn last_release(arguments: &[&str]) -> PathBuf {
     let mut script = Command::new(crate::repository().join("tests/last-release.sh"));
-    let output = script.stderr(Stdio::inherit()).output().unwrap();
+    let output = script
+        .args(arguments)
+        .stderr(Stdio::inherit())
+        .output()
+        .unwrap();
     assert!(output.status.success(), "the last release is not built");
     String::from_utf8(output.stdout).unwrap().trim().into()
 }
 
 pub fn last_program() -> PathBuf {
-    last_release().join("howdah")
+    last_release(&[]).join("howdah")
 }
 
 pub fn last_chart() -> PathBuf {
-    last_release().join("chart")
+    last_release(&[]).join("chart")
 }
 
 /// The image under test, with the last release's program in it. Dropping this removes the image.
@@ -31,10 +35,19 @@ pub struct LastImage(pub String);
 
 impl LastImage {
     pub fn build(lab: &Lab) -> LastImage {
+        LastImage::with(lab, &last_program())
+    }
+
+    /// Like [`LastImage::build`], with an optimised program.
+    pub fn optimised(lab: &Lab) -> LastImage {
+        LastImage::with(lab, &last_release(&["release"]).join("howdah"))
+    }
+
+    fn with(lab: &Lab, program: &Path) -> LastImage {
         let name = format!("{}-last-release", lab.network());
         let container = docker(&["create", "--label", lab.label(), &image()]);
         let to = format!("{container}:/usr/local/bin/howdah");
-        docker(&["cp", last_program().to_str().unwrap(), &to]);
+        docker(&["cp", program.to_str().unwrap(), &to]);
         docker(&["commit", &container, &name]);
         docker(&["rm", "-v", &container]);
         LastImage(name)

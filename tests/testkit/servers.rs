@@ -5,3 +5,4 @@ pub mod disk;
 pub mod etcd_server;
 pub mod kubernetes_server;
 pub mod server;
+pub mod tls_proxy;

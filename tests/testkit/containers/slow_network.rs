@@ -7,31 +7,40 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use howdah_support::clock;
+use crate::clock;
 
-use crate::docker::{Container, Lab};
+use super::docker::{Container, Lab};
 
 /// A proxy that listens on the host's address in the lab's network until the test program exits.
-pub(crate) struct DelayProxy {
+pub struct DelayProxy {
     address: SocketAddr,
     delay_ms: Arc<AtomicU64>,
 }
 
 impl DelayProxy {
     /// Starts a proxy to a container's port, at first without delay.
-    pub(crate) fn to(lab: &Lab, container: &Container, port: u16) -> DelayProxy {
+    pub fn to(lab: &Lab, container: &Container, port: u16) -> DelayProxy {
+        let container = container.clone();
+        DelayProxy::to_address(lab, move || Some((container.ip()?, port).into()))
+    }
+
+    /// Like [`DelayProxy::to`], for a server whose address is looked up for each connection.
+    pub fn to_address(
+        lab: &Lab,
+        find: impl Fn() -> Option<SocketAddr> + Send + 'static,
+    ) -> DelayProxy {
         let listener = TcpListener::bind((lab.gateway(), 0)).unwrap();
         let way = DelayProxy {
             address: listener.local_addr().unwrap(),
             delay_ms: Arc::default(),
         };
-        let (container, delay_ms) = (container.clone(), way.delay_ms.clone());
+        let delay_ms = way.delay_ms.clone();
         std::thread::spawn(move || {
             for client in listener.incoming() {
-                let (Ok(client), Some(ip)) = (client, container.ip()) else {
+                let (Ok(client), Some(address)) = (client, find()) else {
                     continue;
                 };
-                let Ok(server) = TcpStream::connect((ip, port)) else {
+                let Ok(server) = TcpStream::connect(address) else {
                     continue;
                 };
                 forward(&client, &server, &delay_ms);
@@ -41,12 +50,12 @@ impl DelayProxy {
         way
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Sets the latency in each direction.
-    pub(crate) fn delay(&self, delay: Duration) {
+    pub fn delay(&self, delay: Duration) {
         let millis = u64::try_from(delay.as_millis()).unwrap();
         self.delay_ms.store(millis, Ordering::Relaxed);
     }
@@ -55,6 +64,7 @@ impl DelayProxy {
 /// Forwards one direction. Data is read at once, and written in order when its delay has passed.
 fn forward(from: &TcpStream, to: &TcpStream, delay_ms: &Arc<AtomicU64>) {
     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+    let _is_closed = to.set_nodelay(true).is_err();
     let delay_ms = delay_ms.clone();
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {

@@ -13,6 +13,7 @@ mod instance;
 mod own_session;
 mod pause;
 mod program;
+mod reset;
 mod rules;
 mod server_key;
 mod servers;

@@ -91,7 +91,7 @@ fn after_a_change(node: &Node, kind: &str) -> Result<(String, u64), String> {
 /// A member with 20 MB of rows that do not compress, and a full backup of them.
 fn with_orders(story: &str) -> Cluster {
     let cluster = backed_up(story, true);
-    let fill = "CREATE TABLE orders WITH (autovacuum_enabled = off) AS SELECT id, 0 AS n, (SELECT string_agg(md5(random()::text || id), '') FROM generate_series(1, 25))
+    let fill = "CREATE TABLE orders WITH (autovacuum_enabled = off) AS SELECT id, 0 AS n, (SELECT string_agg(md5(random()::text || id || i), '') FROM generate_series(1, 25) i)
                 FROM generate_series(1, 50000) id; SELECT count(*) FROM orders";
     cluster.nodes[0].sql(fill).unwrap();
     cluster.nodes[0].sql("VACUUM FREEZE").unwrap();
@@ -157,23 +157,21 @@ fn a_pgbackrest_that_is_too_old_neither_restores_a_backup_nor_builds_on_it() {
     docker(&["exec", "--user=0", &node.container.full, "sh", "-ec", older]);
     node.container.restart();
     node.await_primary();
-    node.sql("SELECT pg_create_restore_point('here')").unwrap();
-    let restore =
-        "patronictl extract --to-name here --database postgres --table orders --as restored";
+    let restore = || {
+        let newest = "$(basename $(realpath /backups/backup/demo/latest))";
+        let extract = format!(
+            "patronictl extract --to-backup {newest} --database postgres --table orders --as restored"
+        );
+        node.container.shell(&extract).map(drop)
+    };
     let refusal = "needs pgBackRest 2.55.1 or later, and this member has 2.54.2";
-    for refused in [
-        node.container.shell(restore).map(drop),
-        after_a_change(node, "incr").map(drop),
-    ] {
+    for refused in [restore(), after_a_change(node, "incr").map(drop)] {
         assert!(
             refused.as_ref().is_err_and(|it| it.contains(refusal)),
             "{refused:?}"
         );
     }
 
-    let (label, _) = after_a_change(node, "incr").unwrap();
-    assert!(label.ends_with('F'));
-    node.container
-        .shell(&restore.replace("name here", &format!("backup {label}")))
-        .unwrap();
+    assert!(after_a_change(node, "incr").unwrap().0.ends_with('F'));
+    restore().unwrap();
 }

@@ -11,6 +11,7 @@ use howdah_postgres::upkeep::pooler::{AUTH_QUERY, ROLE};
 use howdah_support::silent_peers::Keepalive;
 
 use super::access::KEY;
+use super::reset;
 use super::rules::Translation;
 use super::servers::Listeners;
 use super::share::{LOOKUP_POOL_SIZE, Usage};
@@ -34,26 +35,6 @@ const KEEPALIVE_PARAMETERS: [&str; 3] = ["tcp_keepidle", "tcp_keepintvl", "tcp_k
 
 /// The setting with which PgBouncer resets a server connection after every transaction.
 const RESET_ALWAYS: &str = "server_reset_query_always";
-
-/// Does what `DISCARD ALL` does, but keeps the named statements that PgBouncer shares among clients, and their plans. Like any simple query, it
-/// drops the unnamed statement. A connection with statements from SQL `PREPARE` is ended, because `DEALLOCATE` needs their names. So is one on
-/// which the reset fails, because PgBouncer would reuse it.
-///
-/// The settings that drivers send at their login are carried across `RESET ALL` by a cursor, which reads them for its first row. PgBouncer sets them
-/// for a client whose values differ, and would otherwise take a round trip for that in every transaction.
-const RESET_QUERY: &str = "SET exit_on_error = on; SET SESSION AUTHORIZATION DEFAULT; CLOSE ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES; \
-    SELECT pg_catalog.pg_advisory_unlock_all(), \
-    (SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) FROM pg_catalog.pg_prepared_statement() WHERE from_sql LIMIT 1); \
-DECLARE kept CURSOR FOR SELECT pg_catalog.set_config(pg_catalog.unnest('{application_name,application_name,TimeZone}'::pg_catalog.text[]), \
-pg_catalog.unnest(ARRAY['', pg_catalog.current_setting('application_name'), pg_catalog.current_setting('TimeZone')]), false); \
-MOVE kept; RESET ALL; SET LOCAL exit_on_error = on; MOVE ALL kept";
-
-/// Ends a connection whose reset PgBouncer would not learn of. It would take a client's parameters for still being set, and that client's next
-/// transaction would run in the wrong schema.
-const UNREPORTED_QUERY: &str = "SELECT pg_catalog.set_config('howdah.before_reset', pg_catalog.concat(pg_catalog.current_setting('search_path'), \
-    pg_catalog.current_setting('default_transaction_read_only')), true); RESET search_path; RESET default_transaction_read_only; \
-    SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) WHERE pg_catalog.current_setting('howdah.before_reset') OPERATOR(pg_catalog.<>) \
-    pg_catalog.concat(pg_catalog.current_setting('search_path'), pg_catalog.current_setting('default_transaction_read_only'))";
 
 /// What the settings depend on, besides the configuration. The default is for a PgBouncer that no application uses.
 #[derive(Debug, Clone, Default)]
@@ -151,22 +132,14 @@ impl PgBouncerSettings {
         all.extend(pooler.parameters.clone());
         let shares_sessions = !pooler.is_session_mode();
         let size = circumstances.usage.share(pooler).pool_size();
-        let statements = if shares_sessions {
-            ""
-        } else {
-            "DEALLOCATE ALL; "
-        };
-        let careful_reset = format!(
-            "SET exit_on_error = on; SET SESSION AUTHORIZATION DEFAULT; {UNREPORTED_QUERY}; {statements}{RESET_QUERY}"
-        );
+        let reset = reset::query(shares_sessions, circumstances.misses_resets);
         for (applies, name, value) in [
-            (
-                circumstances.misses_resets,
-                "server_reset_query",
-                &*careful_reset,
-            ),
             (shares_sessions, RESET_ALWAYS, "1"),
-            (shares_sessions, "server_reset_query", RESET_QUERY),
+            (
+                shares_sessions || circumstances.misses_resets,
+                "server_reset_query",
+                &*reset,
+            ),
             (
                 circumstances.tracks_search_path,
                 "track_extra_parameters",

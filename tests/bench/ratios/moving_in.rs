@@ -54,8 +54,7 @@ pub(super) fn measure_moves(report: &mut Report, _runs: usize) {
     let logical = format!(
         "{PLAIN_SERVER}; {logical}; psql -qc 'DROP SUBSCRIPTION peer'; psql -h old -qc 'DROP PUBLICATION peer'"
     );
-    let physical =
-        "pg_basebackup -h old -D $PGDATA -R -c fast; pg_ctl -swl /tmp/log start; pg_ctl -sw stop";
+    let physical = "pg_basebackup -h old -D $PGDATA -R -c fast; chmod 700 $PGDATA; pg_ctl -swl /tmp/log start; pg_ctl -sw stop";
     for megabytes in [100, 1000] {
         for (route, peer, plain) in [
             ("physical", "`pg_basebackup`", physical),

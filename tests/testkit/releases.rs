@@ -48,6 +48,13 @@ impl LastImage {
         let container = docker(&["create", "--label", lab.label(), &image()]);
         let to = format!("{container}:/usr/local/bin/howdah");
         docker(&["cp", program.to_str().unwrap(), &to]);
+        // The installed script blocks the signals to stop, and only this release's program unblocks them.
+        let script = crate::repository().join("docker/docker-entrypoint.sh");
+        docker(&[
+            "cp",
+            script.to_str().unwrap(),
+            &format!("{container}:/usr/local/bin/"),
+        ]);
         docker(&["commit", &container, &name]);
         docker(&["rm", "-v", &container]);
         LastImage(name)

@@ -25,7 +25,7 @@ use howdah_member::task::ViewReceiver;
 use howdah_postgres::Settings;
 use howdah_postgres::creation::provision;
 use howdah_postgres::files::params::Parameters;
-use howdah_postgres::loader::{Destination, Dump, LINKS_SQL, Loader};
+use howdah_postgres::loader::{Destination, Dump, LINKS_SQL, Loader, quick_compression};
 use howdah_postgres::process::binaries;
 use howdah_postgres::sql::quote_identifier;
 use howdah_support::clock;
@@ -344,9 +344,12 @@ impl Importer<'_> {
         snapshot: Option<&str>,
     ) -> anyhow::Result<()> {
         let name = &database.name;
+        let compression =
+            quick_compression(&provision::session(self.inside, DEFAULT_DATABASE).await?).await?;
         let save = |jobs: usize| {
             let mut save = self.inventory.tools.command("pg_dump", name);
             save.args(self.options)
+                .args(compression)
                 .args(snapshot.map(|it| format!("--snapshot={it}")));
             // The database's owner may have set a client encoding that lacks some of its characters.
             save.arg(format!("--encoding={}", database.encoding))

@@ -55,6 +55,24 @@ pub enum Destination {
     },
 }
 
+/// The option with which the `pg_dump` of this server's installation writes a dump that is loaded right away. Its default compression takes longer than
+/// all the rest.
+///
+/// # Errors
+/// The server cannot be asked.
+pub async fn quick_compression(local: &Session) -> Result<Option<&'static str>, SqlError> {
+    const HAS_ZSTD: &str = "SELECT FROM pg_catalog.pg_settings WHERE name = 'wal_compression' AND 'zstd' = ANY (enumvals)";
+
+    if !local.version().await?.at_least(16) {
+        return Ok(Some("--compress=1"));
+    }
+    Ok(local
+        .query(HAS_ZSTD, &[])
+        .await?
+        .first()
+        .map(|_| "--compress=zstd:1"))
+}
+
 /// A function or a relation outside the dump that a superuser's table in it uses.
 #[derive(Debug)]
 pub struct Surrounding {

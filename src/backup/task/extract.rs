@@ -340,6 +340,11 @@ impl<'a> Task<'a> {
             "--format=directory".to_owned(),
             format!("--encoding={}", encoding.get::<_, &str>(0)),
         ];
+        options.extend(
+            loader::quick_compression(&session)
+                .await?
+                .map(str::to_owned),
+        );
         let (mut source, mut note) = (database.as_str(), None);
         if *destination == Destination::Dump {
             options = vec!["--format=custom".to_owned()];

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use howdah_core::backoff::Backoff;
 use howdah_core::cluster::Member;
 use howdah_core::moving::{Move, Route};
 use howdah_core::types::{Lsn, Moment};
@@ -18,7 +19,8 @@ use crate::late::{self, Origin};
 use crate::subscription::Pair;
 use crate::{Broken, CONTROL_DATABASE, POLL_INTERVAL, Source, catalog, position, slots, verify};
 
-const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// The first rounds follow each other closely, because `move status` knows nothing until the stream has begun.
+const ROUND_INTERVALS: Backoff = Backoff::millis(125, 2000);
 /// The schema is compared in every so many rounds, because that reads the source's catalogs.
 const ROUNDS_PER_SCHEMA_CHECK: u64 = 5;
 /// After this long the source's silence is taken for a broken connection.
@@ -163,7 +165,7 @@ impl Mover {
         let pairs =
             try_join_all(subscribed.map(|database| Pair::open(&source, &settings, database)))
                 .await?;
-        let mut round = 0;
+        let (mut round, mut pauses) = (0, ROUND_INTERVALS);
         loop {
             let upkeep = async {
                 let held = slots::held(&theirs, &record.name, limit).await?;
@@ -187,6 +189,10 @@ impl Mover {
                         .await?
                     }
                 };
+                // A receiver shows that the source has accepted it only once that sends something, which a quiet one does not.
+                if applied == Lsn::ZERO && record.route == Route::Physical {
+                    crate::emit_marker(&theirs).await?;
+                }
                 let is_receiving = applied != Lsn::ZERO
                     && !try_join_all(pairs.iter().map(Pair::is_receiving))
                         .await?
@@ -210,7 +216,7 @@ impl Mover {
                 Ok(())
             };
             within(ROUND_TIMEOUT, "looking after the source", upkeep).await?;
-            tokio::time::sleep(ROUND_INTERVAL).await;
+            tokio::time::sleep(pauses.step()).await;
             round += 1;
         }
     }

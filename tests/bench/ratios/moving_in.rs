@@ -4,11 +4,12 @@ use super::{LIMIT, PLAIN_SERVER, machine, processor_time, rows, script, seconds,
 use crate::docker::{Container, Lab, image, wait_until};
 use crate::report::Report;
 
-const FROM: &str = "--env=PATRONI_IMPORT_FROM=postgresql://postgres:x@old";
+const FROM: &str = "--env=PATRONI_IMPORT_FROM=postgresql://postgres:super-secret@old";
 
 fn source(lab: &Lab, filling: &str) -> Container {
     let old = machine(lab, "old", &image(), &[]);
-    let logical = "psql -qc 'ALTER SYSTEM SET wal_level = logical' -c 'CREATE ROLE app' -c 'GRANT ALL ON SCHEMA public TO app'; pg_ctl -swl /tmp/log restart";
+    let logical = "sed -i '$s/trust/md5/' $PGDATA/pg_hba.conf; psql -qc \"ALTER ROLE postgres PASSWORD '$PGPASSWORD'\"
+        psql -qc 'ALTER SYSTEM SET wal_level = logical' -c 'CREATE ROLE app' -c 'GRANT ALL ON SCHEMA public TO app'; pg_ctl -swl /tmp/log restart";
     script(&old, &format!("{PLAIN_SERVER}; {logical}; {filling}"));
     old
 }
@@ -49,7 +50,7 @@ pub(super) fn measure_import(report: &mut Report, _runs: usize) {
 
 pub(super) fn measure_moves(report: &mut Report, _runs: usize) {
     let logical = "psql -h old -qc 'CREATE PUBLICATION peer FOR ALL TABLES'; pg_dumpall -h old -r | psql -q; pg_dump -h old -s --no-publications | psql -q
-        psql -qc \"CREATE SUBSCRIPTION peer CONNECTION 'host=old user=postgres' PUBLICATION peer\"
+        psql -qc \"CREATE SUBSCRIPTION peer CONNECTION 'host=old user=postgres password=$PGPASSWORD' PUBLICATION peer\"
         while psql -Atc \"SELECT srsubstate <> 'r' FROM pg_subscription_rel\" | grep t; do sleep 0.1; done; vacuumdb -aZq";
     let logical = format!(
         "{PLAIN_SERVER}; {logical}; psql -qc 'DROP SUBSCRIPTION peer'; psql -h old -qc 'DROP PUBLICATION peer'"
@@ -70,17 +71,21 @@ pub(super) fn measure_moves(report: &mut Report, _runs: usize) {
             );
             let theirs = seconds(|| script(&machine(&lab, "peer", &image(), &[]), plain));
             let follow = format!("--env=PATRONI_IMPORT_FOLLOW={route}");
+            let [_, secret, ..] = testkit::containers::production::member_options();
             let options = [
                 "--no-healthcheck",
-                "--env=PATRONI_SCOPE=demo",
-                "--env=PATRONI_SUPERUSER_PASSWORD=x",
+                "--env=PATRONI_MEMBERS=new",
+                &secret,
                 FROM,
                 &follow,
             ];
             let mut new = None;
             let ours = seconds(|| {
                 let new = new.insert(lab.run("new", &image(), &options, &[]));
-                let status = || new.shell("patronictl move status").unwrap_or_default();
+                let status = || {
+                    assert!(new.is_running());
+                    new.shell("patronictl move status").unwrap_or_default()
+                };
                 wait_until("the copy follows", LIMIT, || {
                     status().contains("Expected pause")
                 });

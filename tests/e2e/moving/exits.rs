@@ -335,3 +335,16 @@ fn a_source_that_returns_before_the_ports_open_keeps_the_writes() {
     scene.await_status("Phase: cancelled");
     assert!(is_open(&scene));
 }
+
+/// A source that writes nothing sends nothing, by which a receiver would show that it works.
+#[test]
+fn a_quiet_source_is_not_taken_for_a_stream_that_fails() {
+    let mut scene = plain_source("move-quiet");
+    scene.at_source("app", "ALTER SYSTEM SET wal_sender_timeout = 0");
+    scene.at_source("app", "ALTER SYSTEM SET autovacuum = off");
+    scene.at_source("app", "SELECT pg_reload_conf()");
+    scene.start_members(1, "physical", PROVIDER, &[]);
+    scene.await_status("Expected pause");
+    let log = scene.members[0].logs();
+    assert!(!log.contains("keeps failing"), "{log}");
+}

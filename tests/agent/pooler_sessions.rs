@@ -273,38 +273,18 @@ fn the_pooler_requires_tls_where_the_rules_do() {
 }
 
 #[test]
-fn a_client_keeps_its_name_without_a_round_trip_and_no_other_gets_it() {
-    let variables = [
-        ("POOLER_SIZE", "1"),
-        (
-            "POSTGRESQL_PARAMETERS",
-            "{log_statement: all, timezone: UTC}",
-        ),
-    ];
-    let (cluster, port) = start_one(&variables);
+fn no_client_runs_under_anothers_name() {
+    let (_cluster, port) = start_one(&[("POOLER_SIZE", "1")]);
     await_pooler(port);
-    let mut config = client_of(port, "postgres", "super", "postgres");
     in_runtime(async {
-        let nameless = connect(&config).await.unwrap();
-        let shop = connect(config.application_name("it's a shop"))
-            .await
-            .unwrap();
-        shop.batch_execute("SET TimeZone = 'Asia/Tokyo'")
-            .await
-            .unwrap();
-        let own =
-            "SELECT current_setting('application_name') || ', ' || current_setting('TimeZone')";
-        for _ in 0..2 {
-            for _ in 0..5 {
-                assert_eq!(text(&shop, own).await, "it's a shop, Asia/Tokyo");
-            }
-            assert_eq!(text(&nameless, own).await, ", UTC");
+        let shown_as = async |name: &str| {
+            let mut config = client_of(port, "postgres", "super", "postgres");
+            let client = connect(config.application_name(name)).await.unwrap();
+            text(&client, "SHOW application_name").await
+        };
+        for other in ["", "CAROL", &"x".repeat(130)] {
+            assert_eq!(shown_as("carol").await, "carol");
+            assert_ne!(shown_as(other).await, "carol");
         }
     });
-    let log = cluster.nodes[0].log();
-    assert_eq!(
-        log.matches("SET application_name='it''s a shop'").count(),
-        2,
-        "{log}"
-    );
 }

@@ -749,6 +749,24 @@ mod tests {
     }
 
     #[test]
+    fn rows_wait_for_a_check_that_calls_anything() {
+        for (check, waits) in [
+            ("((n > 0) AND (n < 9))", false),
+            ("((to_regclass(n) IS NOT NULL))", true),
+        ] {
+            let definition = format!(
+                "CREATE TABLE a (n numeric(9,2) DEFAULT pi(), CONSTRAINT c CHECK {check});"
+            );
+            let batches = planned(&[
+                ("TABLE", "a", "ann", &definition, &[]),
+                ("TABLE", "b", "bob", "", &[]),
+                ("TABLE DATA", "a", "ann", "100", &[0]),
+            ]);
+            assert_eq!(batches[0] == "ann: a", waits, "{batches:?}");
+        }
+    }
+
+    #[test]
     fn privileges_are_in_place_before_another_owner_runs_anything() {
         let batches = planned(&[
             ("TABLE", "a", "ann", "", &[]),

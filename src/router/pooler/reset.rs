@@ -1,6 +1,9 @@
 //! The query with which PgBouncer resets a server connection for the next client.
 //!
 //! It has no spare spaces, because PgBouncer closes the connection instead if the query does not fit in a packet of 512 bytes.
+//!
+//! Keeping `application_name` would save PgBouncer a round trip in each transaction. But the next client would run under that name if its own is very
+//! long or differs only in case, because PgBouncer does not set such a name.
 
 /// A connection on which the reset fails is ended, because PgBouncer would reuse it.
 const BEGINNING: &str = "SET exit_on_error=on;SET SESSION AUTHORIZATION DEFAULT;";
@@ -17,11 +20,6 @@ const DISCARD: &str = "SET search_path='';CLOSE ALL;UNLISTEN *;DISCARD TEMP;DISC
 /// Ends a connection with statements from SQL `PREPARE`, because `DEALLOCATE` needs their names.
 const PREPARED: &str = ",(SELECT pg_terminate_backend(pg_backend_pid())FROM pg_prepared_statement()WHERE from_sql LIMIT 1);";
 
-/// Carries the settings that drivers send at their login across `RESET ALL`, in a cursor that reads them all for its first row. PgBouncer sets them
-/// for a client whose values differ, and would otherwise take a round trip for that in every transaction.
-const RESET_OTHERS: &str = "DECLARE c CURSOR FOR SELECT set_config(unnest('{application_name,application_name,TimeZone}'::text[]),\
-    unnest(ARRAY['',current_setting('application_name'),current_setting('TimeZone')]),false);MOVE c;RESET ALL;SET LOCAL exit_on_error=on;MOVE ALL c";
-
 /// `misses_resets` says that PgBouncer keeps parameters whose changes the server does not report.
 pub(super) fn query(shares_sessions: bool, misses_resets: bool) -> String {
     let statements = if shares_sessions {
@@ -29,10 +27,8 @@ pub(super) fn query(shares_sessions: bool, misses_resets: bool) -> String {
     } else {
         ";DEALLOCATE ALL;"
     };
-    match misses_resets {
-        true => [BEGINNING, UNREPORTED, DISCARD, statements, "RESET ALL"].concat(),
-        false => [BEGINNING, DISCARD, statements, RESET_OTHERS].concat(),
-    }
+    let unreported = if misses_resets { UNREPORTED } else { "" };
+    [BEGINNING, unreported, DISCARD, statements, "RESET ALL"].concat()
 }
 
 #[cfg(test)]

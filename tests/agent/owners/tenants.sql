@@ -19,6 +19,8 @@ INSERT INTO tenant1.watched VALUES ('tenant6.users');
 CREATE TABLE tenant1.watchers (relation regclass REFERENCES tenant1.watched);
 CREATE DOMAIN tenant1.relations AS regclass[];
 CREATE TABLE tenant1.lists AS SELECT '{tenant6.users}'::tenant1.relations AS list;
+CREATE TABLE tenant1.registry (name text CHECK (to_regclass(name) IS NOT NULL));
+INSERT INTO tenant1.registry VALUES ('tenant6.users');
 SET ROLE tenant2;
 ALTER TABLE tenant2.orders ADD FOREIGN KEY (buyer) REFERENCES tenant6.users;
 SET ROLE tenant3;

@@ -120,7 +120,13 @@ impl<'a> Completion<'a, '_> {
             let words = words(&it.definition.replace("'::reg", ""));
             REFERENCE_TYPES.iter().any(|it| words.contains(*it))
         };
+        // Only a check may call a function that is not immutable, such as `to_regclass`. The checks are at the end of a definition.
+        let calls_in_check = |it: &Entry| {
+            let checks = it.definition.split_once("CHECK ").unwrap_or_default().1;
+            let mut before_brackets = checks.split('(').rev().skip(1);
+            before_brackets.any(|it| !it.is_empty() && !it.ends_with(' '))
+        };
         let mut reached = self.planner.dependencies.closure(vec![entry]).into_values();
-        !reached.any(|it| it.is(&ROUTINES) || has_references(it))
+        !reached.any(|it| it.is(&ROUTINES) || has_references(it) || calls_in_check(it))
     }
 }

@@ -290,6 +290,8 @@ pub(crate) struct ParsedEnvironment {
     pub broken: BTreeSet<String>,
     /// How the keys of the declared roles and databases were written.
     pub list_keys: Vec<yaml::Written>,
+    /// For each declared list that is in a file, the name of its variable and the file's path.
+    list_files: BTreeMap<String, (String, String)>,
     /// Why the variable of a declared list cannot be read. A member starts nevertheless.
     pub unreadable: BTreeMap<String, Fault>,
     /// Warnings about variables that are in use.
@@ -305,6 +307,20 @@ pub(crate) struct ParsedEnvironment {
 }
 
 impl ParsedEnvironment {
+    /// Reads the files of the declared lists again.
+    pub(crate) fn read_lists_again(&mut self) {
+        for (section, (name, path)) in self.list_files.clone() {
+            let prefix = format!("{section}.");
+            self.list_keys.retain(|it| !it.key.starts_with(&prefix));
+            self.settings.shift_remove(&section);
+            self.unreadable.remove(&section);
+            let taken = text_of(&name, None, Some(path), &ProcessEnvironment);
+            if let Err(fault) = taken.and_then(|it| self.take_list(&section, it)) {
+                self.unreadable.insert(section, fault);
+            }
+        }
+    }
+
     /// Parses the variable of a declared list, given as its name and its text.
     fn take_list(&mut self, section: &str, given: Option<(String, String)>) -> Result<(), Fault> {
         let Some((name, text)) = given else {
@@ -340,8 +356,12 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
     }
     given.retain(|name, text| is_setting(name, text));
     for row in variables::table() {
+        let file = given.get(&format!("{}_FILE", row.name));
+        let file = file.filter(|_| !given.contains_key(&row.name)).cloned();
         let taken = take(row, &mut given, environment);
         if DECLARED_LISTS.contains(&row.key.as_str()) {
+            let file = file.map(|path| (row.key.clone(), (row.name.clone(), path)));
+            reading.list_files.extend(file);
             if let Err(fault) = taken.and_then(|it| reading.take_list(&row.key, it)) {
                 reading.unreadable.insert(row.key.clone(), fault);
             }

@@ -275,7 +275,9 @@ impl Loaded {
     /// # Errors
     /// Returns all faults if the configuration is invalid. The caller keeps its old configuration.
     pub fn reload(&self) -> Result<Loaded, Faults> {
-        let mut loaded = build(self.source.clone(), Vec::new(), None)?;
+        let mut source = self.source.clone();
+        source.sources.environment.read_lists_again();
+        let mut loaded = build(source, Vec::new(), None)?;
         // A cluster keeps the superuser that it was made with.
         if loaded.config.bootstrap.superuser.is_some() {
             let (new, old) = (&mut loaded.config, &self.config);

@@ -360,3 +360,35 @@ fn an_owner_gets_no_code_run_as_the_superuser() {
     )
     .unwrap();
 }
+
+#[test]
+fn a_reload_reads_the_files_of_the_lists_again() {
+    let mut cluster = Cluster::prepare(1);
+    let node = &mut cluster.nodes[0];
+    let [roles, databases] = ["roles", "databases"].map(|it| node.dir.join(it));
+    fs::write(&roles, "first: {password: hush1}\n").unwrap();
+    fs::write(&databases, "first: {owner: first}\n").unwrap();
+    for (name, file) in [(ROLES, &roles), (DATABASES, &databases)] {
+        set(node, &[(&format!("{name}_FILE"), file.to_str().unwrap())]);
+    }
+    node.start();
+    await_password(node, "first", "hush1");
+    let server = node.postmaster();
+
+    fs::write(&roles, "first: {password: [").unwrap();
+    ctl(node, &["reload", "demo", "--force"]).unwrap();
+    node.await_log("PATRONI_ROLES_FILE");
+    assert!(admits(node, "first", "hush1"));
+
+    fs::write(
+        &roles,
+        "first: {password: hush1}\nshop: {password: hush2}\n",
+    )
+    .unwrap();
+    fs::write(&databases, "first: {owner: first}\nshop: {owner: shop}\n").unwrap();
+    ctl(node, &["reload", "demo", "--force"]).unwrap();
+    wait_until("the new application logs in", TIMEOUT, || {
+        login(node.port, ("shop", "hush2"), "shop", "CREATE TABLE t ()").is_ok()
+    });
+    assert_eq!(node.postmaster(), server);
+}

@@ -1,5 +1,5 @@
 # `docker compose up` starts three members in the production mode, with backups and a router on localhost (docs/try-it.md).
-# Change a variable and run it again to change the cluster.
+# After you change a variable, `compose/rollout.sh` replaces the members one at a time.
 x-variables: &variables
   PATRONI_MEMBERS: howdah1,howdah2,howdah3
   PATRONI_SECRET_FILE: /secret/cluster

@@ -1,0 +1,96 @@
+#!/bin/sh
+# Does what `docker compose up -d` does, but replaces Howdah's members one at a time, the leader last.
+#   rollout.sh [OPTION…]   the options are those of Compose itself, such as -f FILE or -p PROJECT
+# TIMEOUT is how many seconds a member may take to return, 300 by default.
+set -eu
+
+compose() {
+    if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi
+}
+
+stop() {
+    echo "rollout.sh: stopped, because $1" >&2
+    exit 1
+}
+
+# answers CONTAINER PATH: succeeds if the member's REST API answers that path with 200.
+answers() {
+    docker exec "$1" howdah healthcheck "$2" >/dev/null 2>&1
+}
+
+# objection SPARED OPTION…: prints why the cluster cannot spare that service now, or nothing.
+objection() {
+    spared=$1 witness=
+    shift
+    for other in $members; do
+        [ "$other" != "$spared" ] || continue
+        container=$(compose "$@" ps -q "$other")
+        # A standby may delay its replay on purpose, so only what it has received counts.
+        if ! answers "$container" 'readiness?mode=write&lag=1GB' || ! answers "$container" health; then
+            echo "$other neither leads nor streams"
+            return
+        fi
+        witness=$container
+    done
+    [ -n "$witness" ] || return 0
+    if ! voters=$(docker exec "$witness" patronictl voters --format tsv 2>&1); then
+        case $voters in *'only the embedded store has voters'*) ;; *) echo "the voters are unknown: $voters" ;; esac
+        return
+    fi
+    echo "$voters" | awk -F '\t' '
+        $3 == "unreachable" && $2 != "no vote" { why = "the voter " $1 " does not answer" }
+        $3 == "running" && $2 == "no vote" { why = $1 " has no vote yet" }
+        $2 == "leader" { is_led = 1 }
+        END { if (why) print why; else if (!is_led) print "the store has no majority" }'
+}
+
+# await SECONDS SPARED OPTION…: waits until there is no objection.
+await() {
+    end=$(($(date +%s) + $1))
+    shift
+    while why=$(objection "$@") && [ -n "$why" ]; do
+        [ "$(date +%s)" -lt "$end" ] || stop "$why. See what patronictl list and patronictl explain say, and run it again."
+        sleep 1
+    done
+}
+
+services=$(compose "$@" config --services)
+members='' others='' found=0 listed=0
+for service in $services; do
+    containers=$(compose "$@" ps -q "$service")
+    first=$(echo "$containers" | head -n 1)
+    # A router and a witness have no such path.
+    if [ -n "$first" ] && answers "$first" patroni; then
+        [ "$containers" = "$first" ] || stop "the service $service has several containers, which Compose would replace together. Give each member a service."
+        members="$members $service" found=$((found + 1))
+        # shellcheck disable=SC2016  # the container's shell expands the variable
+        hosts=$(docker exec "$first" sh -c 'echo "${PATRONI_MEMBERS:-}"' | tr , ' ' | wc -w)
+        [ "$hosts" -le "$listed" ] || listed=$hosts
+    else
+        others="$others $service"
+    fi
+done
+[ "$found" -gt 0 ] || stop "no member of Howdah runs in this project. Start it with docker compose up -d."
+[ "$found" -ge "$listed" ] ||
+    stop "only $found of the $((listed)) members in PATRONI_MEMBERS run in this project:$members. Start the others with docker compose start."
+
+left=$members
+while [ -n "$left" ]; do
+    # The leader may have changed meanwhile.
+    for next in $left; do
+        answers "$(compose "$@" ps -q "$next")" leader || break
+    done
+    # shellcheck disable=SC2086  # a list
+    left=$(printf '%s\n' $left | grep -vxF -e "$next" || true)
+    await 10 "$next" "$@"
+    compose "$@" up -d --no-deps "$next"
+    await "${TIMEOUT:-300}" '' "$@"
+    echo "rollout.sh: $next is ready"
+done
+
+# These may be routers, or nodes of the store.
+for next in $others; do
+    compose "$@" up -d --no-deps "$next"
+    await "${TIMEOUT:-300}" '' "$@"
+done
+echo "rollout.sh: all services are up to date"

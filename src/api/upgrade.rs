@@ -40,6 +40,7 @@ fn upgrade(upgrade: &Upgrade) -> documents::Upgrade {
     documents::Upgrade {
         to: upgrade.to.major(),
         since: iso_utc(upgrade.since),
+        steps: upgrade.steps.iter().map(|&it| it.to_owned()).collect(),
         notes: upgrade.notes.clone(),
         seconds_without_writes: without.map(|it| it.as_millis() as f64 / 1000.0),
         failed: upgrade.end.clone().and_then(Result::err),

@@ -141,17 +141,17 @@ impl Leader {
     }
 
     /// Polls an endpoint until `end` finds the end of the work in its answer.
-    async fn follow<D: DeserializeOwned, T>(
+    pub(super) async fn follow<D: DeserializeOwned, T>(
         &self,
         endpoint: &str,
-        end: impl Fn(D) -> Option<T>,
+        mut end: impl FnMut(D) -> Option<T>,
     ) -> Result<T, Failure> {
         let mut silences = 0;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             match get_json(&self.client, &self.api_url, endpoint)
                 .await
-                .map(&end)
+                .map(&mut end)
             {
                 Ok(Some(end)) => return Ok(end),
                 Ok(None) => silences = 0,

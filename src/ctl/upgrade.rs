@@ -4,7 +4,7 @@
 mod undo;
 
 use clap::Args;
-use howdah_view::documents::{self, UpgradeCheck, Upgrades};
+use howdah_view::documents::{UpgradeCheck, Upgrades};
 use howdah_view::upgrade::CHECK_TIMEOUT;
 use serde_json::json;
 
@@ -51,6 +51,8 @@ impl Session<'_> {
         let name = &leader.name;
         // The leader checks before it begins, and a check takes as long as the upgrade. So there is a second one only after a question.
         let begins = arguments.force && !arguments.check;
+        let checks = format!("{name} checks the upgrade on a copy of the schema; clients go on");
+        self.screen.complain(&checks);
         let found = ask(&leader, to, !begins, arguments.no_backup).await?;
         self.show(&found)?;
         if found.findings.iter().any(|finding| finding.blocks) {
@@ -68,6 +70,7 @@ impl Session<'_> {
                 target.name
             );
             self.screen.confirm_or(&question, "Aborted upgrade")?;
+            self.screen.complain(&checks);
             let found = ask(&leader, to, false, arguments.no_backup).await?;
             if !found.begun {
                 self.show(&found)?;
@@ -75,13 +78,25 @@ impl Session<'_> {
             }
         }
         self.screen.line(&format!("{name} upgrades its data"))?;
-        let end = |it: documents::Upgrade| match it.seconds_without_writes {
-            Some(seconds) => Some(Ok((seconds, it.notes))),
-            None => it.failed.map(Err),
-        };
-        let forgotten =
-            format!("{name} was restarted and no longer tracks the upgrade: check patronictl list");
-        let end = leader.outcome("upgrade", |it: Upgrades| it.upgrade, end, &forgotten);
+        let mut shown = 0;
+        let end = leader.follow("upgrade", |it: Upgrades| {
+            let Some(it) = it.upgrade else {
+                return Some(Err(format!(
+                    "{name} was restarted and no longer tracks the upgrade: check patronictl list"
+                )));
+            };
+            for step in it
+                .steps
+                .iter()
+                .skip(std::mem::replace(&mut shown, it.steps.len()))
+            {
+                self.screen.complain(&format!("{name} {step}"));
+            }
+            match it.seconds_without_writes {
+                Some(seconds) => Some(Ok((seconds, it.notes))),
+                None => it.failed.map(Err),
+            }
+        });
         let (seconds, notes) = end.await?.map_err(|reason| {
             Failure::Error(format!("{} stays as it is: {reason}", target.name))
         })?;

@@ -163,6 +163,8 @@ pub struct Upgrades {
 pub struct Upgrade {
     pub to: String,
     pub since: String,
+    /// What the leader has begun so far, each as the rest of a sentence about it.
+    pub steps: Vec<String>,
     pub notes: Vec<String>,
     /// Set once the upgrade has succeeded.
     pub seconds_without_writes: Option<f64>,

@@ -36,6 +36,8 @@ pub struct Upgrade {
     /// The target major version.
     pub to: PgVersion,
     pub since: WallTime,
+    /// What the leader has begun so far, each as the rest of a sentence about it.
+    pub steps: Vec<&'static str>,
     /// How long writes were unavailable, or why the upgrade failed and left the cluster unchanged. `None` while the upgrade is running.
     pub end: Option<Result<Duration, String>>,
     /// What the user has to know about the result, such as extensions that could not be updated.

@@ -114,6 +114,10 @@ fn clients_miss_a_moment_and_no_data() {
     recorder.written_after(clock::now(), TIMEOUT);
     let said = upgrade(leader, &["17"]).unwrap();
     assert!(said.contains("runs PostgreSQL 17"), "{said}");
+    let log = leader.container.logs();
+    assert!(!log.contains("exited unexpectedly"), "{log}");
+    let (_, report) = leader.get("/upgrade").unwrap();
+    assert!(report.contains("runs pg_upgrade"), "{report}");
     recorder.written_after(clock::now(), TIMEOUT);
     cluster.await_healthy();
     await_quorum(&cluster.nodes);

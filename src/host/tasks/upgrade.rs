@@ -146,6 +146,7 @@ impl UpgradeWorker {
             report.last = Some(Upgrade {
                 to,
                 since: clock::wall(),
+                steps: Vec::new(),
                 end: None,
                 notes: Vec::new(),
             });
@@ -155,19 +156,26 @@ impl UpgradeWorker {
             to.major()
         );
         let (context, report) = (self.context.clone(), self.report.clone());
-        let upgrading = async {
-            if backup {
-                backup::make(&context.view).await.map_err(|reason| {
+        let begin = |step| {
+            update_report(&report, |it| {
+                it.last.iter_mut().for_each(|last| last.steps.push(step));
+            });
+        };
+        let upgrading =
+            async {
+                if backup {
+                    backup::make(&context.view, &begin).await.map_err(|reason| {
                     format!("the backup before the upgrade failed (--no-backup skips it): {reason}")
                 })?;
-            }
-            update_report(&report, |it| it.awaits_archive = true);
-            let upgraded = upgrade_now(&context, to).await;
-            update_report(&report, |it| it.awaits_archive = false);
-            let without = upgraded?;
-            let settings = context.settings();
-            Ok::<_, String>((without, finish::update_extensions(&settings).await))
-        };
+                }
+                update_report(&report, |it| it.awaits_archive = true);
+                let upgraded = upgrade_now(&context, to, &begin).await;
+                update_report(&report, |it| it.awaits_archive = false);
+                let without = upgraded?;
+                let settings = context.settings();
+                begin("takes writes again, and updates the extensions");
+                Ok::<_, String>((without, finish::update_extensions(&settings).await))
+            };
         let end = self
             .run_while_answering(upgrading, "an upgrade is under way")
             .await;
@@ -262,9 +270,14 @@ async fn commit(settings: &Settings) -> Result<(), SqlError> {
 }
 
 /// Asks the loop to carry out the upgrade, and waits for the new server. Returns how long writes were unavailable.
-async fn upgrade_now(context: &Context, to: PgVersion) -> Result<Duration, String> {
+async fn upgrade_now(
+    context: &Context,
+    to: PgVersion,
+    begin: &dyn Fn(&'static str),
+) -> Result<Duration, String> {
     let (settings, mut view) = (context.settings(), context.view.clone());
     let data_dir = settings.data_dir.clone();
+    begin("rebuilds outdated indexes, and waits for the archive");
     // Rebuild stale indexes first, because the new version would not know that they were built with other collation rules.
     rebuild_indexes(&settings, Occasion::Request)
         .await
@@ -281,6 +294,7 @@ async fn upgrade_now(context: &Context, to: PgVersion) -> Result<Duration, Strin
         Ok::<_, CatchUpError>(archiver::mark_time(&aside(&settings).await?).await?)
     };
     archived.await.map_err(|error| error.to_string())?;
+    begin("stops writes, and runs pg_upgrade");
     let (reply, outcome) = oneshot::channel();
     let command = Command::RestartWith {
         data: Data::Upgraded,
@@ -316,6 +330,7 @@ async fn upgrade_now(context: &Context, to: PgVersion) -> Result<Duration, Strin
             }
         });
     }
+    begin("starts the new version");
     let since = since.unwrap_or_else(clock::now);
     let runs = async {
         loop {

@@ -10,8 +10,8 @@ pub struct Lifecycle {
     pub(super) starting_since: Option<Moment>,
     /// The last postmaster was asked to stop; otherwise its end is a crash.
     pub(super) asked_to_stop: bool,
-    /// A bootstrap is running. It may stop a server that it has started.
-    pub(super) bootstrapping: bool,
+    /// A job is running that may stop a server which it has started, as a bootstrap and `pg_upgrade` do.
+    pub(super) is_job_in_charge: bool,
     /// The last postmaster ended without having been asked to.
     pub(super) crashed: bool,
     /// See [`howdah_core::ha::observation::Local::crashed_at`].
@@ -32,7 +32,7 @@ impl Lifecycle {
 
     /// Records that the known postmaster is gone.
     pub fn exited(&mut self) {
-        if !self.asked_to_stop && !self.bootstrapping {
+        if !self.asked_to_stop && !self.is_job_in_charge {
             self.crashed = true;
             self.crashed_at = Some(clock::now());
             self.is_crash_pending = true;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use howdah_core::ha::Why;
-use howdah_core::ha::decision::{Job, StopPurpose};
+use howdah_core::ha::decision::{Data, Job, StopPurpose};
 use howdah_core::ha::observation::{
     Directory, Divergence, JobEnd, Local, Observation, Position, Process,
 };
@@ -25,8 +25,17 @@ const LEADER_STOP_POLL_DURATION: Duration = Duration::from_secs(10);
 impl Agent {
     /// Observes the current state of the local PostgreSQL.
     pub(crate) async fn observe_postgres(&mut self, server: &mut impl Server) -> Local {
-        server.lifecycle().bootstrapping =
-            matches!(self.job.running(), Some(Job::Bootstrap)) || self.job.is_private();
+        server.lifecycle().is_job_in_charge = self.job.is_private()
+            || matches!(
+                self.job.running(),
+                Some(
+                    Job::Bootstrap
+                        | Job::Restart {
+                            data: Data::Upgraded,
+                            ..
+                        }
+                )
+            );
         let probe_directory = server.look(self).await;
         let process = self.observe_process(server, probe_directory).await;
         let local = server.describe(self, process).await;

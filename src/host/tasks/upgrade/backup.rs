@@ -12,10 +12,11 @@ pub(super) fn task(view: &NodeView) -> Option<Backups> {
 }
 
 /// Makes the backup that is due, and waits for it. A backup that is running counts.
-pub(super) async fn make(view: &ViewReceiver) -> Result<(), String> {
+pub(super) async fn make(view: &ViewReceiver, begin: &dyn Fn(&'static str)) -> Result<(), String> {
     let Some(mut backups) = task(&view.borrow()) else {
         return Ok(());
     };
+    begin("takes a backup");
     let gone = || "this member is no longer the leader".to_owned();
     let (reply, outcome) = oneshot::channel();
     backups

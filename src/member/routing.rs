@@ -414,6 +414,21 @@ impl RoutingState {
             .collect()
     }
 
+    /// The configured name of the cluster, or else the reported one.
+    pub fn scope(&self) -> &str {
+        match self.scope.as_str() {
+            "" => &self.ours.scope,
+            configured => configured,
+        }
+    }
+
+    /// The name of the cluster that the members report, if none of them reports the configured one.
+    pub fn other_scope(&self) -> Option<&str> {
+        let mut scopes = self.reports.values().map(|it| it.cluster_id.scope.as_str());
+        let first = scopes.clone().next()?;
+        (!self.scope.is_empty() && scopes.all(|it| it != self.scope)).then_some(first)
+    }
+
     /// The URLs of all members' REST APIs.
     pub fn api_urls(&self) -> impl Iterator<Item = &str> {
         self.members()

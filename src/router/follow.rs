@@ -98,7 +98,7 @@ impl Follower {
         let authority =
             (self.store.is_some().then(|| STORE_KEY.to_owned())).or_else(|| self.agent.clone());
         let mut routing = RoutingState::new(&self.scope, authority, &self.seeds);
-        let mut misdirected = BTreeMap::new();
+        let (mut misdirected, mut other_scope) = (BTreeMap::new(), None);
         let mut listeners: BTreeMap<String, AbortHandle> = BTreeMap::new();
         let mut names = DnsCache {
             known: BTreeMap::new(),
@@ -107,6 +107,9 @@ impl Follower {
         };
         let (mut last_sent, mut partition) = (Routes::default(), Partition::default());
         if let Some(store) = self.store.take() {
+            if self.agent.is_none() {
+                tokio::spawn(report_unknown_cluster(store.clone(), self.scope.clone()));
+            }
             tokio::spawn(watch(store, self.client.clone(), sender.clone()));
         }
         loop {
@@ -135,6 +138,7 @@ impl Follower {
             let change_due = partition.changes_in(now);
             self.members.send_replace(routing.member_count());
             let known = RoutingSummary {
+                scope: routing.scope().to_owned(),
                 is_ready: routes.primary.is_some() || !routes.replicas.is_empty(),
                 speakers: routing.reporting_urls(),
             };
@@ -159,6 +163,14 @@ impl Follower {
                 tracing::warn!("no connections go to {member}: {who}");
             }
             misdirected = found;
+            let found = routing.other_scope().map(str::to_owned);
+            if let Some(theirs) = found.as_ref().filter(|_| found != other_scope) {
+                let ours = &self.scope;
+                tracing::warn!(
+                    "no connections are routed, because the members belong to the cluster {theirs:?}, not {ours:?}; correct PATRONI_SCOPE, or remove it"
+                );
+            }
+            other_scope = found;
             tokio::select! {
                 () = tokio::time::sleep(change_due.unwrap_or_default()), if change_due.is_some() => {}
                 heard = updates.recv() => {
@@ -225,6 +237,17 @@ async fn is_refused_by(store: &Store) -> bool {
     tokio::select! {
         () = refused => true,
         () = answered => false,
+    }
+}
+
+/// Warns if the store has nothing under the cluster's name, once new members have had the time to start.
+async fn report_unknown_cluster(store: Store, scope: String) {
+    tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
+    let cluster = store.load(Freshness::Latest).await;
+    if cluster.is_ok_and(|it| it.members.is_empty() && it.config.is_none()) {
+        tracing::warn!(
+            "no connections are routed, because the store has no cluster {scope:?}; start its members, or correct PATRONI_SCOPE and PATRONI_NAMESPACE"
+        );
     }
 }
 

@@ -141,8 +141,17 @@ pub fn alone(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Resu
     }
     let replication = &config.postgresql.authentication.replication.password;
     if config.pooler.listen.is_some() && config.pooler.password(replication.as_ref()).is_none() {
-        let reason = "is required: set it as on the members, which use it to create the role that looks up users";
-        return Err(Faults(vec![Fault::new("PATRONI_POOLER_PASSWORD", reason)]).into());
+        let fault = match config.local.0.contains_key("members") {
+            true => Fault::new(
+                "PATRONI_SECRET",
+                "is required for a pooler in the production mode: give this router the members' secret, for example with PATRONI_SECRET_FILE",
+            ),
+            false => Fault::new(
+                "PATRONI_POOLER_PASSWORD",
+                "is required: set it as on the members, which use it to create the role that looks up users. In the production mode, set PATRONI_MEMBERS and PATRONI_SECRET instead",
+            ),
+        };
+        return Err(Faults(vec![fault]).into());
     }
     let seeds = settings.members.iter().map(|member| api_url(member));
     run(&config, &settings, seeds.collect(), None, loaded)

@@ -29,8 +29,8 @@ use super::counters::LiveCounters;
 const MAX_CONNECTIONS: usize = 16;
 /// Time for a request to arrive.
 const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for a member to answer.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for a member to answer. For an overview, it waits for the others.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(7);
 /// The pause before retrying when no member has answered, or when accepting a connection has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often an open page gets the router's new counters. This also detects a reader that has gone.
@@ -39,6 +39,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// What the status endpoint needs to know of the routing state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct RoutingSummary {
+    /// The name of the cluster that is followed. It is empty until it is configured or reported.
+    pub(super) scope: String,
     /// Whether at least one port leads to a server.
     pub(super) is_ready: bool,
     /// The REST URLs of the members that currently stream reports.
@@ -95,13 +97,13 @@ impl Status {
             "liveness" => plain(StatusCode::OK, ""),
             "" | "readiness" => plain(readiness(), ""),
             "metrics" => {
-                let labels = match self.scope.as_str() {
+                let labels = match self.known.borrow().scope.as_str() {
                     "" => String::new(),
                     scope => format!("scope={scope:?},"),
                 };
                 plain(StatusCode::OK, self.figures.counters().metrics(&labels))
             }
-            what @ ("cluster" | "history") => self.pass_on(what).await,
+            what @ ("cluster" | "history" | "overview") => self.pass_on(what).await,
             _ => plain(StatusCode::NOT_FOUND, "There is nothing at this path.\n"),
         }
     }

@@ -288,6 +288,68 @@ fn router(variables: &[(&str, &str)]) -> Command {
 }
 
 #[test]
+fn a_router_of_its_own_says_if_its_scope_is_wrong() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let member = format!("127.0.0.1:{}", node.rest);
+    for (scope, awaited) in [
+        ("dmeo", "belong to the cluster \"demo\", not \"dmeo\""),
+        ("demo", "connections to the primary go to n1"),
+    ] {
+        let [own, status] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+        let mut command = router(&[
+            ("PATRONI_SCOPE", scope),
+            ("PATRONI_ROUTER_MEMBERS", &member),
+            ("PATRONI_ROUTER_LISTEN", &own),
+            ("PATRONI_ROUTER_STATUS_LISTEN", &status),
+        ]);
+        let log = node.dir.join(scope);
+        let _running = Running(
+            command
+                .stderr(fs::File::create(&log).unwrap())
+                .spawn()
+                .unwrap(),
+        );
+        let said = || fs::read_to_string(&log).unwrap();
+        wait_until(awaited, TIMEOUT, || said().contains(awaited));
+        assert_eq!(said().contains("WARNING"), scope != "demo", "{}", said());
+    }
+}
+
+/// The steps are those of the manual.
+#[test]
+fn a_database_takes_anothers_place_while_clients_keep_coming() {
+    let (mut cluster, ports) = prepare(1);
+    cluster.nodes[0].start();
+    await_pooler(ports[0]);
+    let node = &cluster.nodes[0];
+    for name in ["shop", "before"] {
+        node.query(&format!("CREATE DATABASE {name}"));
+    }
+    node.sql_in("before", "CREATE TABLE restored ()").unwrap();
+    let manual = fs::read_to_string("docs/restore.md").unwrap();
+    let mut blocks = manual.split("```\n");
+    let steps = blocks
+        .find(|it| it.starts_with("ALTER DATABASE shop"))
+        .unwrap();
+    fs::write(node.dir.join("steps"), steps).unwrap();
+    let shop = client_of(ports[0], "postgres", "super", "shop");
+    let ask = |query| in_runtime(async { connect(&shop).await?.batch_execute(query).await });
+    ask("SELECT").unwrap();
+    let refused = node.sql("ALTER DATABASE shop RENAME TO other").unwrap_err();
+    assert!(refused.contains("accessed by other users"), "{refused}");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("a client has the restored data", TIMEOUT, || {
+                ask("TABLE restored").is_ok()
+            });
+        });
+        node.query(&format!("\\i {}", node.dir.join("steps").display()));
+    });
+    node.sql_in("shop_old", "SELECT").unwrap();
+}
+
+#[test]
 fn a_router_of_its_own_may_have_a_pooler() {
     let password = ("PATRONI_POOLER_PASSWORD", "it's \"ours\"");
     let cluster = Cluster::start_with(1, &[password]);
@@ -310,6 +372,10 @@ fn a_router_of_its_own_may_have_a_pooler() {
         said.contains("PATRONI_POOLER_PASSWORD: is required"),
         "{said}"
     );
+    let of_production = [&variables[1..], &[("PATRONI_MEMBERS", "127.0.0.1")]].concat();
+    let refused = router(&of_production).output().unwrap();
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("PATRONI_SECRET: is required"), "{said}");
     variables.push(password);
     let running = Running(router(&variables).spawn().unwrap());
     await_pooler(port);

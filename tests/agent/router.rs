@@ -531,7 +531,9 @@ fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
         assert!(page.contains("<title>Howdah</title>"), "{page}");
     }
     let metrics = router.says("/metrics", "*/*");
-    assert!(metrics.contains("howdah_router_connections_total{port=\"primary\"} 0\n"));
+    assert!(
+        metrics.contains("howdah_router_connections_total{scope=\"demo\",port=\"primary\"} 0\n")
+    );
     // Finds the member whose view the page shows.
     let tells = |cluster: &Cluster| {
         let events = router.says("/ui", "text/event-stream");

@@ -246,7 +246,7 @@ impl Upkeep {
             if wait.is_about_to_level_off() {
                 let failure = causes::line(&failure);
                 tracing::warn!(
-                    "the pooler stays closed until it can log in as {ROLE}; check pg_hba.conf and PATRONI_POOLER_PASSWORD: {failure}"
+                    "the pooler stays closed until it can log in as {ROLE}; check pg_hba.conf and PATRONI_POOLER_PASSWORD, or in the production mode PATRONI_SECRET: {failure}"
                 );
             }
             tokio::select! {

@@ -64,7 +64,7 @@ kubelet: binary ## Test the manifests on real Kubernetes nodes, with faults in t
 	@BINARY=target/release/howdah TIERS=kubelet FOLLOW=1 tests/run.sh
 
 # The images that take longest to build are built only if a selected part needs them.
-bench: $(if $(IMAGE),,image) ## Measure failover, size and speed; ONLY=patroni,router selects parts, IMAGE=NAME another image, CLIENT=dev a debug build of the client
+bench: $(if $(IMAGE),,image) ## Measure failover, size and speed; ONLY=patroni,router selects parts, FEATURES=backups those of ONLY=ratios, IMAGE=NAME another image, CLIENT=dev a debug build of the client
 	@docker/image.sh etcd && docker/image.sh haproxy
 	@case ",$(ONLY)," in ,,|*,lease,*|*,requests,*) $(MAKE) --no-print-directory stores ;; esac
 	@case ",$(ONLY)," in ,,|*,images,*) $(MAKE) --no-print-directory binary && for major in 13 15 18; do PG_MAJOR=$$major docker/image.sh howdah || exit 1; done ;; esac

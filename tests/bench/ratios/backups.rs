@@ -1,5 +1,9 @@
 //! Backups, their list, the trial and a restore, with a repository on the same disk.
 
+use std::time::Duration;
+
+use howdah_support::clock;
+
 use super::{LIMIT, machine, rows, script, seconds, single, timed};
 use crate::docker::{Container, Lab, image, wait_until};
 use crate::report::Report;
@@ -58,7 +62,7 @@ pub(super) fn measure(report: &mut Report, runs: usize) {
         );
 
         report.ratio(
-            &format!("`backup list` with {folders} folders of WAL"),
+            &format!("a later `backup list` with {folders} folders of WAL"),
             "s",
             "`info` and `repo-ls`",
             &list(&db, folders, runs),
@@ -126,13 +130,20 @@ fn list(db: &Container, folders: u32, runs: usize) -> Vec<[f64; 2]> {
             "{names}; for it in $folders; do mkdir $it; touch $(printf \"$it/$it%08X-{checksum}.zst \" $(seq 0 255)); done"
         ),
     );
-    script(db, "patronictl backup list");
+    // The first listing of new folders is pgBackRest's own. The command waits only so long for it, and then shows the previous one.
+    wait_until("the folders have been listed once", LIMIT, || {
+        timed(db, "patronictl backup list") < 5.0
+    });
     let peer = format!(
         "{PGBACKREST} info; {PGBACKREST} repo-ls --recurse --output=json archive/demo >/dev/null"
     );
-    let times = Vec::from_iter(
-        (0..runs).map(|_| ["patronictl backup list", &peer].map(|it| timed(db, it))),
-    );
+    let times = Vec::from_iter((0..runs).map(|_| {
+        // A member answers from memory for some seconds, which would measure nothing.
+        let stale = clock::now() + Duration::from_secs(6);
+        let theirs = timed(db, &peer);
+        wait_until("the last listing is stale", LIMIT, || clock::now() > stale);
+        [timed(db, "patronictl backup list"), theirs]
+    }));
     script(db, &format!("{names}; rm -r $folders"));
     times
 }

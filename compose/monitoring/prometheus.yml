@@ -1,4 +1,4 @@
-# Scrapes three members and evaluates rules.yml. Put in your own hosts. docs/monitoring.md has the steps.
+# Scrapes three members and a router, and evaluates rules.yml. Put in your own hosts. docs/monitoring.md has the steps.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -17,6 +17,15 @@ scrape_configs:
           - db1.example.com:8008
           - db2.example.com:8008
           - db3.example.com:8008
+
+  # Standalone routers, which need PATRONI_ROUTER_STATUS_LISTEN=0.0.0.0:7000. Remove this job if you have none. The rule RouterDown depends on its name.
+  - job_name: routers
+    static_configs:
+      - targets:
+          - app1.example.com:7000
+    # Rules and panels use the label `name`, which only members set themselves.
+    relabel_configs:
+      - {source_labels: [__address__], target_label: name}
 
 # Without an Alertmanager, alerts only show on Prometheus' own page.
 # alerting:

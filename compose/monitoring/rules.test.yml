@@ -181,6 +181,63 @@ tests:
           - exp_labels: {severity: warning, scope: demo, name: db1, volume: data}
             exp_annotations: {summary: "At this rate the data volume of db1 is full within six hours. Check slots, the archive and temporary files."}
 
+  - name: one disk with three volumes fills up
+    interval: 1m
+    input_series:
+      - {series: 'howdah_volume_size_bytes{scope="demo", name="db1", volume="data"}', values: '1000x75'}
+      - {series: 'howdah_volume_free_bytes{scope="demo", name="db1", volume="data"}', values: '390-5x75'}
+      - {series: 'howdah_volume_shared{scope="demo", name="db1", volume="data"}', values: '0x75'}
+      - {series: 'howdah_volume_size_bytes{scope="demo", name="db1", volume="wal"}', values: '1000x75'}
+      - {series: 'howdah_volume_free_bytes{scope="demo", name="db1", volume="wal"}', values: '390-5x75'}
+      - {series: 'howdah_volume_shared{scope="demo", name="db1", volume="wal"}', values: '1x75'}
+      - {series: 'howdah_volume_size_bytes{scope="demo", name="db1", volume="store"}', values: '1000x75'}
+      - {series: 'howdah_volume_free_bytes{scope="demo", name="db1", volume="store"}', values: '390-5x75'}
+      - {series: 'howdah_volume_shared{scope="demo", name="db1", volume="store"}', values: '1x75'}
+    promql_expr_test:
+      - expr: ALERTS{alertname=~"Volume.*", alertstate="firing"}
+        eval_time: 55m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="VolumeFillingUp", alertstate="firing", severity="warning", scope="demo", name="db1", volume="data"}', value: 1}
+      - expr: ALERTS{alertname=~"Volume.*", alertstate="firing"}
+        eval_time: 65m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="VolumeLow", alertstate="firing", severity="warning", scope="demo", name="db1", volume="data"}', value: 1}
+      - expr: ALERTS{alertname=~"Volume.*", alertstate="firing"}
+        eval_time: 74m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="VolumeAlmostFull", alertstate="firing", severity="critical", scope="demo", name="db1", volume="data"}', value: 1}
+
+  - name: an open transaction blocks a migration
+    interval: 1m
+    input_series:
+      - {series: 'howdah_postgres_longest_lock_wait_seconds{scope="demo", name="db1"}', values: '0 20 0 10 70'}
+      - {series: 'howdah_postgres_oldest_transaction_seconds{scope="demo", name="db1"}', values: '3420+60x4'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: LockWaitLong, exp_alerts: []}
+      - {eval_time: 1m, alertname: TransactionOld, exp_alerts: []}
+      - eval_time: 4m
+        alertname: LockWaitLong
+        exp_alerts:
+          - exp_labels: {severity: warning, scope: demo, name: db1}
+            exp_annotations: {summary: "A session on db1 has waited more than 30 s for a lock. patronictl activity shows who blocks it."}
+      - eval_time: 4m
+        alertname: TransactionOld
+        exp_alerts:
+          - exp_labels: {severity: warning, scope: demo, name: db1}
+            exp_annotations: {summary: "A transaction on db1 has been open for more than an hour, and holds vacuum back. patronictl activity shows whose it is."}
+
+  - name: a standalone router stops
+    interval: 1m
+    input_series:
+      - {series: 'up{job="routers", instance="app1:7000"}', values: '1 1 0 0 0'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: RouterDown, exp_alerts: []}
+      - eval_time: 4m
+        alertname: RouterDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: routers, instance: "app1:7000"}
+            exp_annotations: {summary: "The router app1:7000 does not answer, so its application may have no database. Read its log."}
+
   - name: connections run out
     interval: 1m
     input_series:

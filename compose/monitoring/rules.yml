@@ -21,6 +21,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer, or its PostgreSQL is down. Read its log."
+      - alert: RouterDown
+        expr: up{job="routers"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The router {{ $labels.instance }} does not answer, so its application may have no database. Read its log."
       - alert: DataLeftBehind
         expr: howdah_data_left_behind == 1
         for: 2m
@@ -76,28 +82,47 @@ groups:
         annotations:
           summary: "Settings on {{ $labels.name }} wait for a restart. Run patronictl restart."
 
-  - name: howdah-limits
+  - name: howdah-sessions
     rules:
-      - alert: VolumeLow
-        expr: howdah_volume_free_bytes / howdah_volume_size_bytes < 0.15
-        for: 10m
+      - alert: LockWaitLong
+        expr: howdah_postgres_longest_lock_wait_seconds > 30
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.volume }} volume of {{ $labels.name }} has less than 15 % free. Free space or enlarge it."
+          summary: "A session on {{ $labels.name }} has waited more than 30 s for a lock. patronictl activity shows who blocks it."
+      - alert: TransactionOld
+        expr: howdah_postgres_oldest_transaction_seconds > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction on {{ $labels.name }} has been open for more than an hour, and holds vacuum back. patronictl activity shows whose it is."
+
+  - name: howdah-limits
+    rules:
+      # A disk has one alert, the gravest, however many of the member's volumes are on it. So these three rules must stay in this order.
       - alert: VolumeAlmostFull
-        expr: howdah_volume_free_bytes / howdah_volume_size_bytes < 0.05
+        expr: howdah_volume_free_bytes / howdah_volume_size_bytes < 0.05 unless howdah_volume_shared == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The {{ $labels.volume }} volume of {{ $labels.name }} has less than 5 % free. Enlarge it, or check slots and the archive. Never delete files in the data directory."
+      - alert: VolumeLow
+        expr: >
+          howdah_volume_free_bytes / howdah_volume_size_bytes < 0.15 unless howdah_volume_shared == 1
+          unless ignoring (alertname, alertstate, severity) ALERTS{alertname="VolumeAlmostFull", alertstate="firing"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.volume }} volume of {{ $labels.name }} has less than 15 % free. Free space or enlarge it."
       - alert: VolumeFillingUp
-        expr: predict_linear(howdah_volume_free_bytes[1h], 6 * 3600) < 0 and howdah_volume_free_bytes / howdah_volume_size_bytes < 0.4
+        expr: >
+          predict_linear(howdah_volume_free_bytes[1h], 6 * 3600) < 0 and howdah_volume_free_bytes / howdah_volume_size_bytes < 0.4
+          unless howdah_volume_shared == 1
+          unless ignoring (alertname, alertstate, severity) ALERTS{alertname=~"VolumeAlmostFull|VolumeLow", alertstate="firing"}
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "At this rate the {{ $labels.volume }} volume of {{ $labels.name }} is full within six hours. Check slots, the archive and temporary files."
       - alert: InodesLow
-        expr: howdah_volume_free_inodes / howdah_volume_inodes < 0.1
+        expr: howdah_volume_free_inodes / howdah_volume_inodes < 0.1 unless howdah_volume_shared == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -1,5 +1,5 @@
 //! The web page's data and actions (not in Patroni). `GET /ui` serves the page, and so does `GET /` if the client asks for HTML. A client that
-//! asks `/ui` for server-sent events gets the stream of the page's data.
+//! asks `/ui` for server-sent events gets the stream of the page's data. The page also polls `/overview`.
 //!
 //! Reading needs no authentication, like `GET /cluster`. `POST /ui` is guarded like every request that changes something, and also refuses
 //! callers that cannot be authenticated. On a node without credentials or client certificates, the page therefore has no buttons.
@@ -16,6 +16,7 @@ use howdah_view::{page, topology};
 use serde_json::json;
 
 use super::actions::{Answer, name_in};
+use super::activity::ACTIVITY_TIMEOUT;
 use super::{Api, BodyRequirement, Context, backups, feed, health, read_object};
 
 /// Pages that may be open at once.
@@ -44,7 +45,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
     feed::answer(&api, &request, &api.pages, MIN_EVENT_INTERVAL, contents)
 }
 
-/// Returns the page's data, built from the last snapshot. It queries neither the store nor the members, so open pages cost the cluster nothing.
+/// Returns the page's data, built from the last snapshot. It queries neither the store nor the members.
 fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
     let cluster = view.current_cluster(now);
     let mut explanations = vec![topology::explanation(
@@ -84,7 +85,8 @@ fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
     .to_string()
 }
 
-/// `POST /ui`: checks that the caller may act. With `{"restart": member}` it forwards a restart, because the page can only reach its own node.
+/// `POST /ui`: checks that the caller may act. With `{"restart": member}` or `{"activity": member}` it forwards that request, because the page can only
+/// reach its own node.
 pub(super) async fn post(
     State(api): State<Arc<Api>>,
     Extension(context): Extension<Context>,
@@ -98,8 +100,13 @@ pub(super) async fn post(
         ));
     }
     let body = read_object(request, BodyRequirement::Optional).await?;
-    let Some(name) = name_in(&body, &["restart"])? else {
-        return Ok(api.text(200, "OK"));
+    let (name, endpoint, time_limit) = match (
+        name_in(&body, &["restart"])?,
+        name_in(&body, &["activity"])?,
+    ) {
+        (Some(name), _) => (name, "restart", RESTART_TIMEOUT),
+        (None, Some(name)) => (name, "activity", ACTIVITY_TIMEOUT),
+        (None, None) => return Ok(api.text(200, "OK")),
     };
     let cluster = api.fresh_cluster().await?;
     let Some(api_url) = cluster
@@ -116,18 +123,16 @@ pub(super) async fn post(
     let answer = api
         .peers(&cluster)
         .member(&name)
-        .call(
-            Method::POST,
-            api_url,
-            "restart",
-            Some("{}"),
-            RESTART_TIMEOUT,
-        )
+        .call(Method::POST, api_url, endpoint, Some("{}"), time_limit)
         .await;
     Ok(match answer {
         // Do not pass on the 401. The caller is authenticated here, and cannot fix this node's credentials for the other member.
         Ok(answer) if answer.status == 401 => {
             api.text(502, &format!("{name} refuses this node: {}", answer.body))
+        }
+        // Users' statements must not be served as HTML.
+        Ok(answer) if endpoint == "activity" && answer.status == 200 => {
+            api.reply(StatusCode::OK, "application/json", answer.body)
         }
         Ok(answer) => api.text(answer.status, &answer.body),
         Err(error) => api.text(503, &format!("{name} does not answer: {error}")),

@@ -211,10 +211,7 @@ fn is_writable(view: &NodeView) -> bool {
 
 /// Bytes that the leader has and this node has not replayed; 0 on the leader, and where either is unknown.
 pub(super) fn lag(view: &NodeView, cluster: Option<&Cluster>) -> u64 {
-    match standby_positions(view) {
-        (_, Lsn::ZERO) => 0,
-        (_, replayed) => best_leader_position(view, cluster).ahead_of(replayed),
-    }
+    view.replay_lag(cluster).unwrap_or(0)
 }
 
 fn is_lagging(view: &NodeView, cluster: Option<&Cluster>, query: &Query) -> bool {

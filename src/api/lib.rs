@@ -12,6 +12,7 @@
 
 mod access;
 mod actions;
+mod activity;
 mod backups;
 mod bodies;
 mod callers;
@@ -32,6 +33,7 @@ mod listener;
 mod members_lease;
 mod metrics;
 mod moving;
+mod overview;
 mod pages;
 mod pending;
 mod prewarm;
@@ -175,6 +177,7 @@ pub struct Api {
     rendered: Mutex<Option<CachedStatus>>,
     long_calls: Semaphore,
     polls: Semaphore,
+    surveys: overview::Surveys,
     /// `/readiness?for=routing` has passed since the start.
     has_joined: std::sync::atomic::AtomicBool,
     feeds: Semaphore,

@@ -601,8 +601,11 @@ mod tests {
             name: name.to_owned(),
             bytes: room,
             inodes,
+            device: 1,
         };
         view.readings.replace(Readings {
+            data_size: Some(1),
+            history: Default::default(),
             volumes: vec![volume("data", None), volume("wal", Some(room))],
             server: Some(Usage::default()),
             backlog: Some(ArchiveBacklog {

@@ -9,8 +9,9 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 
 use self::Audience::{Anyone, Members, Operators};
 use super::{
-    Api, actions, backups, dashboard, declared, dynamic, explain, extraction, guard, lifeline,
-    members_lease, moving, prewarm, production, replication, routing, unsupported, upgrade,
+    Api, actions, activity, backups, dashboard, declared, dynamic, explain, extraction, guard,
+    lifeline, members_lease, moving, overview, prewarm, production, replication, routing,
+    unsupported, upgrade,
 };
 
 /// Who calls a route.
@@ -36,6 +37,7 @@ const ROUTES: &[(&str, &str, Audience, Handler)] = &[
         on(it, super::failsafe_topology)
     }),
     ("GET", "explain", Anyone, |it| on(it, explain::explain)),
+    ("GET", "overview", Anyone, |it| on(it, overview::get)),
     ("GET", "backups", Anyone, |it| on(it, backups::get)),
     ("GET", "upgrade", Anyone, |it| on(it, upgrade::get)),
     ("GET", "ui", Anyone, |it| on(it, dashboard::get)),
@@ -76,6 +78,7 @@ const ROUTES: &[(&str, &str, Audience, Handler)] = &[
     ("POST", "sigterm", Operators, |it| on(it, actions::sigterm)),
     ("POST", "ui", Operators, |it| on(it, dashboard::post)),
     ("POST", "check", Operators, |it| on(it, production::post)),
+    ("POST", "activity", Operators, |it| on(it, activity::post)),
     ("POST", "clients", Operators, |it| on(it, routing::clients)),
     ("POST", "router", Operators, |it| on(it, routing::post)),
     ("POST", "failsafe", Members, |it| on(it, actions::failsafe)),

@@ -60,6 +60,7 @@ pub async fn bind(
         rendered: Mutex::new(None),
         long_calls: Semaphore::new(MAX_LONG_CALLS),
         polls: Semaphore::new(MAX_CONCURRENT_POLLS),
+        surveys: Default::default(),
         has_joined: false.into(),
         feeds: Semaphore::new(feed::STREAMS_PER_YIELD),
         // Together with the long calls, these limits leave some connections for requests that are answered at once.

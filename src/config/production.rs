@@ -93,6 +93,12 @@ pub struct Production {
 }
 
 impl Production {
+    /// The default name of the member on one of the listed hosts.
+    #[must_use]
+    pub fn name_of<'a>(&self, host: &'a str) -> &'a str {
+        name_of(host, &self.members)
+    }
+
     #[must_use]
     pub fn path(&self, file: TlsFile) -> PathBuf {
         if let Some(path) = self.in_memory.get(&file) {

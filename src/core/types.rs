@@ -278,6 +278,12 @@ impl PgVersion {
         }
     }
 
+    /// Returns the whole version as text, such as `17.2` or `9.6.24`.
+    #[must_use]
+    pub fn release(self) -> String {
+        format!("{}.{}", self.major(), self.0 - self.first_of_major().0)
+    }
+
     /// Returns the first release of the same major version, which determines the format of the data directory and its files.
     #[must_use]
     pub fn first_of_major(self) -> Self {

@@ -14,6 +14,9 @@ use super::check::ask;
 use super::table::{self, Format, column};
 use super::{ClusterArgument, Done, Session, error};
 
+/// Where to find the clients that no member's router knows.
+pub(super) const OTHER_CLIENTS: &str = "A standalone router logs its clients with PATRONI_LOG_LEVEL=DEBUG. A pooler has them in SHOW SERVERS and SHOW CLIENTS.";
+
 #[derive(Debug, Args)]
 pub(super) struct Clients {
     #[command(flatten)]
@@ -66,6 +69,9 @@ impl Session<'_> {
         let rows: Vec<Vec<Value>> = rows.collect();
         self.screen
             .text(&table::render(&columns, &rows, arguments.format, "\t"))?;
+        if arguments.format == Format::Pretty {
+            self.screen.line(OTHER_CLIENTS)?;
+        }
         match failures.is_empty() {
             true => Ok(()),
             false => error(failures.join("; ")),
@@ -73,7 +79,10 @@ impl Session<'_> {
     }
 }
 
-async fn of_member(peers: &Members, member: &Member) -> Result<Vec<RoutedClient>, String> {
+pub(super) async fn of_member(
+    peers: &Members,
+    member: &Member,
+) -> Result<Vec<RoutedClient>, String> {
     let clients = ask(peers, member, Method::POST, "clients").await?;
     let clients = clients.ok_or("it runs Patroni, which keeps no list")?;
     serde_json::from_value(clients).map_err(|error| error.to_string())

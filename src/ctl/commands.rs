@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use howdah_core::cluster::CONTRACT_VERSION;
+use howdah_core::types::PgVersion;
 use howdah_member::dcs::Write;
+use howdah_support::build::VERSION;
 use howdah_view::documents::Status;
+use howdah_view::overview::Overview;
 use howdah_view::topology;
 use hyper::Method;
 use serde_json::Value;
@@ -89,8 +92,9 @@ impl Session<'_> {
     }
 
     pub(super) async fn version(&mut self, arguments: Version) -> Done {
-        self.screen
-            .line(&format!("patronictl version {CONTRACT_VERSION}"))?;
+        self.screen.line(&format!(
+            "patronictl version {CONTRACT_VERSION} (Howdah {VERSION})"
+        ))?;
         let Some(name) = &arguments.cluster else {
             return Ok(());
         };
@@ -98,6 +102,7 @@ impl Session<'_> {
         let view = target.load().await?;
         let peers = target.peers(view.system_ids())?;
         self.screen.line("")?;
+        let mut ours = Vec::new();
         for member in members_of(&view, RoleChoice::Any) {
             let wanted = arguments.members.is_empty()
                 || arguments
@@ -113,11 +118,19 @@ impl Session<'_> {
                 .map_err(|error| error.to_string())
                 .and_then(|answer| versions(&answer.body))
             {
-                Ok(versions) => format!("{}: {versions}", member.name),
+                Ok(versions) => {
+                    let own = "overview?only=self";
+                    let answer = call(&peers, member, Method::GET, own, None, time_limit).await;
+                    let version = answer.ok().and_then(|it| howdah_version(&it.body));
+                    ours.extend(version.map(|it| format!("{} runs Howdah {it}", member.name)));
+                    format!("{}: {versions}", member.name)
+                }
                 Err(error) => format!("{}: failed to get version: {error}", member.name),
             };
             self.screen.line(&line)?;
         }
+        // Scripts read the members' lines as Patroni prints them.
+        ours.iter().for_each(|line| self.screen.complain(line));
         Ok(())
     }
 
@@ -163,21 +176,17 @@ impl Session<'_> {
     }
 }
 
+/// Patroni has no overview.
+fn howdah_version(body: &str) -> Option<String> {
+    let own = serde_json::from_str::<Overview>(body).ok()?.members.pop()?;
+    Some(own.figures?.howdah_version)
+}
+
 /// `Patroni 4.1.5 PostgreSQL 17.2`.
 fn versions(body: &str) -> Result<String, String> {
     let status: Status = serde_json::from_str(body).map_err(|error| error.to_string())?;
     let patroni = status.patroni.version.ok_or("no version in its status")?;
-    let server = status.server_version.map(|number| {
-        if number >= 100_000 {
-            format!(" PostgreSQL {}.{}", number / 10_000, number % 10_000)
-        } else {
-            format!(
-                " PostgreSQL {}.{}.{}",
-                number / 10_000,
-                number / 100 % 100,
-                number % 100
-            )
-        }
-    });
+    let server =
+        (status.server_version).map(|it| format!(" PostgreSQL {}", PgVersion(it).release()));
     Ok(format!("Patroni {patroni}{}", server.unwrap_or_default()))
 }

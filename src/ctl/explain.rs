@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::Args;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use howdah_core::cluster::{Cluster, Member, wire};
 use howdah_core::ha::explain::of_other;
 use howdah_core::mutex::lock;
@@ -44,8 +44,9 @@ impl Session<'_> {
         let peers = target.peers(view.system_ids())?;
         let cluster = view.cluster;
         let errors = Errors::default();
-        let reports = reports(&peers, &cluster, &errors).await;
         let is_pretty = arguments.format == Format::Pretty;
+        let state = OptionFuture::from(is_pretty.then(|| target.state_of(&cluster)));
+        let (reports, state) = tokio::join!(reports(&peers, &cluster, &errors), state);
         let mut rows: Vec<Vec<Value>> = cluster
             .members
             .values()
@@ -97,7 +98,7 @@ impl Session<'_> {
                 }
             }
         }
-        Ok(())
+        (state.flatten()).map_or(Ok(()), |it| self.screen.line(&it.to_string()))
     }
 }
 

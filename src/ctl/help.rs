@@ -7,7 +7,7 @@ use super::Arguments;
 const TASKS: [(&str, &str); 7] = [
     (
         "Look at a cluster",
-        "list topology explain check history version",
+        "list topology explain activity check history version",
     ),
     ("Connect", "certificate dsn query clients"),
     (

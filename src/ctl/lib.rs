@@ -3,6 +3,7 @@
 //! [`run`] parses, opens what the command needs and hands over to the command's file below. All output goes through [`Screen`].
 
 mod actions;
+mod activity;
 mod alone;
 mod apply;
 mod backups;
@@ -28,6 +29,7 @@ mod rolling;
 mod screen;
 mod settings;
 mod shell;
+mod state;
 mod storeless;
 mod table;
 mod upgrade;
@@ -148,6 +150,8 @@ enum Command {
     Topology(Topology),
     /// Explain why each member is or is not the leader, and what it is waiting for.
     Explain(explain::Explain),
+    /// Show who blocks whom, the oldest transactions, the connections and the slowest statements.
+    Activity(activity::Activity),
     /// List what stands between the cluster and production, with remedies.
     Check(check::Check),
     /// Run SQL on a member.
@@ -616,6 +620,7 @@ impl Session<'_> {
                 .await
             }
             Command::Explain(explain) => self.explain(explain).await,
+            Command::Activity(activity) => self.activity(activity).await,
             Command::Check(check) => self.check(check).await,
             Command::Backup(backup) => self.backup(backup).await,
             Command::Restore(restore) => self.restore(restore).await,

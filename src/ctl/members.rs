@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, Local};
+use futures_util::future::join_all;
 use howdah_core::cluster::{Cluster, Initialize, Member, PendingChange};
 use howdah_core::types::MemberName;
 use howdah_support::clock;
@@ -47,6 +48,7 @@ impl Session<'_> {
         for name in &clusters {
             targets.push(self.open(Some(name), group).await?);
         }
+        let is_boxed = matches!(options.format, Format::Pretty | Format::Topology);
         let live = pause.is_some() && self.screen.is_terminal;
         if live {
             self.screen.text("\x1b[2J")?;
@@ -57,22 +59,13 @@ impl Session<'_> {
                 text.push_str(&format!("{}\n", local_time(0)));
             }
             for target in &targets {
-                match target.load().await {
-                    Ok(mut view) => {
-                        if matches!(options.format, Format::Pretty | Format::Topology) {
-                            view.silent = silent_members(&view).await;
-                            let mut alive = Vec::new();
-                            for (_, cluster) in view.groups().filter(|_| !view.silent.is_empty()) {
-                                alive.extend(
-                                    alive_members(target, &view, cluster)
-                                        .await
-                                        .unwrap_or_default(),
-                                );
-                            }
-                            view.alive = alive;
-                        }
-                        text.push_str(&render(target, &view, options));
-                    }
+                let loaded = match is_boxed {
+                    true => self.load_or_diagnose(target).await,
+                    false => target.load().await,
+                };
+                match loaded {
+                    Ok(view) if is_boxed => text += &with_state(target, view, options).await,
+                    Ok(view) => text += &render(target, &view, options),
                     // A brief outage of the store does not end the watch.
                     Err(Failure::Error(why)) if live => {
                         let line = format!("Error: {}: {why}\n", target.name);
@@ -110,6 +103,27 @@ impl Session<'_> {
     }
 }
 
+/// The table for people, with what the members say about each other.
+async fn with_state(target: &Target, mut view: View, options: Options) -> String {
+    let states = join_all(view.groups().map(|(_, cluster)| target.state_of(cluster)));
+    let (silent, states) = tokio::join!(silent_members(&view), states);
+    view.silent = silent;
+    let mut alive = Vec::new();
+    for (_, cluster) in view.groups().filter(|_| !view.silent.is_empty()) {
+        alive.extend(
+            alive_members(target, &view, cluster)
+                .await
+                .unwrap_or_default(),
+        );
+    }
+    view.alive = alive;
+    let mut text = render(target, &view, options);
+    for state in states.into_iter().flatten() {
+        text += &format!("{}\n", in_log(&state.to_string()));
+    }
+    text
+}
+
 /// The members that take no connection although another does. The store keeps what a dead member has published until its key expires.
 async fn silent_members(view: &View) -> Vec<MemberName> {
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -128,11 +142,7 @@ async fn silent_members(view: &View) -> Vec<MemberName> {
                     .is_ok(),
             ))
         });
-    let tried: Vec<_> = futures_util::future::join_all(trying)
-        .await
-        .into_iter()
-        .flatten()
-        .collect();
+    let tried: Vec<_> = join_all(trying).await.into_iter().flatten().collect();
     let reaches_any = tried.iter().any(|(_, answers)| *answers);
     tried
         .into_iter()
@@ -194,7 +204,7 @@ pub(super) fn local_time(digits: usize) -> String {
 }
 
 /// Adds escape codes that overwrite the screen line by line and then clear the rest, so that it does not flicker.
-fn in_place(text: &str) -> String {
+pub(super) fn in_place(text: &str) -> String {
     let lines: String = text.lines().map(|line| format!("{line}\x1b[K\n")).collect();
     format!("\x1b[H{lines}\x1b[J")
 }

@@ -1,11 +1,13 @@
-//! What `check` and `explain` can still find out when the store does not answer. The embedded store fails with the members' disks.
+//! What `list`, `check` and `explain` can still find out when the store does not answer. The embedded store fails with the members' disks.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use howdah_config::{Config, HostPort};
+use howdah_config::Config;
 use howdah_peers::Client;
 use howdah_view::documents::Explain;
+use howdah_view::overview::listed;
+use howdah_view::overview::state::Severity;
 use hyper::Method;
 
 use super::{Failure, Session, Target, View, settings};
@@ -22,11 +24,15 @@ impl Session<'_> {
         let config = settings::load(&self.arguments, None, self.environment)?;
         if let Ok(client) = Client::new(&target.rest) {
             let urls = api_urls(&config);
-            for line in join_all(urls.iter().map(|url| ask(&client, url, &target.name)))
-                .await
-                .into_iter()
-                .flatten()
-            {
+            let asking = join_all(urls.iter().map(|url| ask(&client, url, &target.name)));
+            let (state, lines) = tokio::join!(target.state_at(&urls), asking);
+            match state.filter(|it| it.severity != Severity::Healthy) {
+                // The store's error names the nodes that it has reached, which are not to blame.
+                Some(state) if state.lacks_majority => text = state.to_string(),
+                Some(state) => text = format!("{state}\n{text}"),
+                None => {}
+            }
+            for line in lines.into_iter().flatten() {
                 text += &format!("\n{line}");
             }
         }
@@ -36,16 +42,10 @@ impl Session<'_> {
 
 /// The members that the configuration names.
 fn api_urls(config: &Config) -> Vec<String> {
-    let Some(production) = &config.production else {
-        return vec![config.local_api_url()];
-    };
-    let port = config.restapi.connect_address.port;
-    let addresses = production
-        .members
-        .iter()
-        .cloned()
-        .map(|host| HostPort { host, port }.or_port(8008));
-    addresses.map(|it| config.api_url_at(&it)).collect()
+    match config.production {
+        Some(_) => listed(config).into_iter().map(|it| it.api_url).collect(),
+        None => vec![config.local_api_url()],
+    }
 }
 
 async fn ask(client: &Client, url: &str, scope: &str) -> Option<String> {

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use howdah_config::FakeEnvironment;
 use howdah_core::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Schedule, wire};
 use howdah_core::types::{Lsn, MemberName, Revision, Timeline, WallTime};
+use howdah_support::build::VERSION;
 
 use super::*;
 use fixed_store::FixedStore;
@@ -415,7 +416,7 @@ async fn history_version_and_configuration() {
     assert_eq!(run_with(&store, "show-config", "").await.out, "ttl: 30\n\n");
     assert_eq!(
         run_with(&store, "version", "").await.out,
-        "patronictl version 4.1.5\n"
+        format!("patronictl version 4.1.5 (Howdah {VERSION})\n")
     );
     assert_eq!(
         run_with(&store, "dsn -r replica", "").await.out,
@@ -781,6 +782,7 @@ async fn transcript(answers: &'static [(&'static str, u16, &'static str)], stric
     let rest = &out[begin..];
     let end = rest.find("Please confirm").unwrap();
     let table = rest[..end].to_owned();
+    let out = out.replace(&format!("Howdah {VERSION}"), "Howdah <version>");
     without_now(&out.replace(&table, "<members>\n"), &url)
 }
 

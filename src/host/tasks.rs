@@ -18,6 +18,7 @@ pub(super) mod prewarm;
 pub(super) mod readings;
 pub(super) mod replication_role;
 pub(super) mod silent_clients;
+pub(super) mod statements;
 pub(super) mod statistics;
 pub(super) mod subscriptions;
 #[cfg(test)]

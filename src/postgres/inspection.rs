@@ -1,10 +1,12 @@
 //! Asks a running server, and changes nothing.
 
+pub mod activity;
 pub mod buffers;
 pub mod exposure;
 pub mod finding;
 pub mod hazards;
 pub mod observe;
 pub mod production;
+mod statement_text;
 pub mod status;
 pub mod usage;

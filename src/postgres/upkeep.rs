@@ -6,5 +6,6 @@ pub mod copies;
 pub mod drain;
 pub mod idle;
 pub mod pooler;
+pub mod statements;
 pub mod statistics;
 pub mod subscriptions;

@@ -697,8 +697,9 @@ impl super::Backend for RaftStore {
                 Ok(_) => {}
             }
             // The node may be cut off from the others, with an outdated list.
-            if let Access::Client(client) = &self.access {
-                client.pass_over();
+            match &self.access {
+                Access::Client(client) => client.pass_over(),
+                Access::Member(_) => break,
             }
         }
         listed

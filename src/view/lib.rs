@@ -3,6 +3,7 @@
 pub mod backups;
 pub mod documents;
 pub mod node;
+pub mod overview;
 pub mod page;
 pub mod production;
 pub mod readings;

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use howdah_core::cluster::{Cluster, Failure, PendingChange, Tags, WalLink};
+use howdah_core::cluster::{Cluster, Failure, PendingChange, Tags, WalLink, lag};
 use howdah_core::ha::decision::Data;
 use howdah_core::ha::explain::Explanation;
 use howdah_core::ha::observation::Received;
@@ -214,6 +214,10 @@ pub struct NodeView {
     pub job: Option<RunningJob>,
     /// The last readings of volumes, connections and certificates, for `/metrics`.
     pub readings: readings::Cache,
+    /// The handle for reading what the server's sessions do.
+    pub activity: Option<readings::ActivityRequests>,
+    /// The members that the configuration lists.
+    pub listed: Arc<[crate::overview::Listed]>,
     /// How the tasks beside the loop have fared.
     pub tasks: TaskResults,
     pub volumes: crate::space::Volumes,
@@ -365,6 +369,8 @@ impl NodeView {
             counters: Counters::default(),
             job: None,
             readings: readings::Cache::default(),
+            activity: None,
+            listed: Arc::default(),
             tasks: TaskResults::default(),
             draining: false,
             spared_ports: None,
@@ -393,6 +399,21 @@ impl NodeView {
     pub fn current_cluster(&self, now: Moment) -> Option<&Arc<Cluster>> {
         let snapshot = self.snapshot.as_ref()?;
         (now.since(snapshot.read_at) < self.settings.ttl).then_some(&snapshot.cluster)
+    }
+
+    /// The bytes that this standby has yet to replay, or `None` if it is no running standby.
+    #[must_use]
+    pub fn replay_lag(&self, cluster: Option<&Cluster>) -> Option<u64> {
+        match self.postgres.as_ref()?.xlog {
+            Xlog::Standby {
+                replayed,
+                latest_end,
+                ..
+            } if replayed.known().is_some() => {
+                Some(lag::leader_position(cluster, latest_end).ahead_of(replayed))
+            }
+            Xlog::Standby { .. } | Xlog::Primary { .. } => None,
+        }
     }
 
     /// See [`crate::upgrade::Report::locales`].

@@ -8,6 +8,7 @@
     reason = "a test may panic, and prints what it measured"
 )]
 
+mod activity;
 mod addresses;
 mod archive;
 mod availability;
@@ -50,6 +51,7 @@ mod lone;
 mod lost;
 mod maintenance;
 mod masking;
+mod missing;
 mod official;
 mod old_repositories;
 mod operations;

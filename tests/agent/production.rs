@@ -6,7 +6,8 @@ use std::process::Command;
 
 use howdah_config::cluster_secret::ClusterSecret;
 
-use crate::cluster::{PROGRAMS, TIMEOUT, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
+use crate::restore::ctl;
 
 /// Whether the application can query this port while it trusts only this certificate.
 pub(crate) fn is_served(port: u16, trusted: &Path) -> bool {
@@ -84,4 +85,42 @@ fn own_certificates_need_no_localhost_and_are_renewed_without_a_restart() {
         all_present("second")
     });
     assert_eq!(servers(), started);
+}
+
+#[test]
+fn slow_statements_and_lock_waits_can_be_found_whatever_is_declared() {
+    let secret = ClusterSecret::generate();
+    let variables = [
+        ("PATRONI_MEMBERS", "127.0.0.1"),
+        ("PATRONI_SECRET", &secret),
+        ("PATRONI_ROUTER_LISTEN", "off"),
+        ("PATRONI_ROUTER_REPLICA_LISTEN", "off"),
+        ("PATRONI_POOLER_LISTEN", "off"),
+        ("PATRONI_ROLES", "{shop: {password: shop}}"),
+        ("PATRONI_DATABASES", "{shop: {owner: shop}}"),
+    ];
+    let mut cluster = Cluster::prepare(2);
+    let bind = |node: &Node| format!("127.0.0.1:{}", node.raft);
+    for node in &mut cluster.nodes {
+        let address = bind(node);
+        let own = variables
+            .into_iter()
+            .chain([("PATRONI_RAFT_BIND_ADDR", address.as_str())]);
+        (node.environment).extend(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        node.start();
+    }
+    let node = &cluster.nodes[cluster.await_primary()];
+    node.await_log("created the extension pg_stat_statements in the database postgres");
+    let as_shop = |statement: &str| {
+        let address = format!("host=127.0.0.1 port={} user=shop password=shop", node.port);
+        let mut psql = Command::new(format!("{PROGRAMS}/psql"));
+        psql.args(["-wAt", &address, "-c", statement])
+            .output()
+            .unwrap()
+            .stdout
+    };
+    assert_eq!(as_shop("SHOW log_lock_waits"), b"on\n");
+    as_shop("SELECT count(*) AS slow FROM generate_series(1, 3000000)");
+    let said = ctl(node, &["activity"]).unwrap();
+    assert!(said.contains("AS slow FROM generate_series"), "{said}");
 }

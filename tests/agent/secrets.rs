@@ -65,7 +65,7 @@ fn a_production_cluster_records_no_password_and_its_ordinary_copy_admits_clients
     node.await_backups(&["full"]);
 
     let query = |statement| ctl(node, &["query", "-U", "postgres", "-c", statement]).unwrap();
-    query("CREATE EXTENSION pg_stat_statements");
+    node.await_log("created the extension pg_stat_statements");
     // A session of `patronictl query` has the settings of any other client.
     query("CREATE ROLE reader PASSWORD 'confidential'");
     query("SELECT count(*) FROM pg_database");

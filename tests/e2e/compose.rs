@@ -218,7 +218,30 @@ fn a_changed_file_takes_effect() {
             .replace(":-demo}", ":-changed}"),
     )
     .unwrap();
-    demo.up("changed");
+    let rollout = commands("operations", "Roll a change out with Compose").remove(0);
+    demo.compose("kill howdah3").unwrap();
+    let before = demo.compose("ps -q howdah1 howdah2").unwrap();
+    let refused = demo.run(&rollout).unwrap_err();
+    assert!(refused.contains("only 2 of the 3 members"), "{refused}");
+    assert_eq!(demo.compose("ps -q howdah1 howdah2").unwrap(), before);
+    demo.compose("start howdah3").unwrap();
+    demo.await_check(|said| said.is_ok());
+
+    let leads = |it: &&str| {
+        demo.compose(&format!("exec -T {it} howdah healthcheck leader"))
+            .is_ok()
+    };
+    let leader = MEMBERS.into_iter().find(leads).unwrap();
+    let changes = || demo.ctl("history -f tsv").unwrap().lines().count();
+    let before = changes();
+    let said = demo.run(&rollout).unwrap();
+    let replaced = Vec::from_iter(said.lines().filter(|it| it.ends_with(" is ready")));
+    assert!(
+        replaced.len() == 3 && replaced[2].contains(leader),
+        "{said}"
+    );
+    assert_eq!(changes(), before + 1);
+    demo.await_check(|said| said.is_ok_and(|it| !it.contains("advice")));
     assert_eq!(demo.sql("changed", "SHOW work_mem").unwrap(), "16MB");
     assert_eq!(demo.sql("changed", "SHOW max_connections").unwrap(), "150");
     demo.sql("changed", "TABLE kept").unwrap();
@@ -277,6 +300,7 @@ fn mistakes_are_named_with_their_remedies() {
             .contains("howdah2: does not answer")
     );
     let explained = demo.ctl("explain").unwrap();
+    assert!(explained.contains("howdah2 is down"), "{explained}");
     assert!(
         explained.matches("howdah2:8008").count() <= 1,
         "{explained}"

@@ -16,9 +16,9 @@ use crate::cluster::{Cluster, Node, Store, TIMEOUT, one_off};
 use crate::docker::{Container, Lab, image, wait_until};
 
 /// The routes that have been found to show no secret. Read what a new one shows before you add it.
-const OPEN_ROUTES: [&str; 11] = [
-    "backups", "cluster", "config", "explain", "failsafe", "history", "metrics", "patroni",
-    "router", "ui", "upgrade",
+const OPEN_ROUTES: [&str; 12] = [
+    "backups", "cluster", "config", "explain", "failsafe", "history", "metrics", "overview",
+    "patroni", "router", "ui", "upgrade",
 ];
 /// Every secret of these tests has one of these words in it.
 const SECRETS: [&str; 3] = ["hush", "-secret", "chaos"];

@@ -1,6 +1,6 @@
 //! Tests the web page in a real browser: its content, live updates, who sees the buttons, and support for phones, dark mode and screen readers.
 //!
-//! The API is real, and the cluster behind it is fake. `HOWDAH_SCREENSHOT=FILE` saves a screenshot of the page.
+//! The API is real, and the cluster behind it is fake. `HOWDAH_SCREENSHOTS=FOLDER` saves pictures of the page in each state.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
@@ -13,14 +13,18 @@ use std::time::Duration;
 use howdah_api::ApiSettings;
 use howdah_config::BasicAuth;
 use howdah_core::secret::Secret;
-use howdah_core::types::{Lsn, MemberName, PgState, PgVersion, Role};
+use howdah_core::types::{Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Role};
 use howdah_member::dcs::Identity;
 use howdah_member::dcs::memory::{MemoryNode, MemoryStore};
 use howdah_peers::ClientSettings;
+use howdah_postgres::inspection::activity::{Activity, Backend, LockWait};
 use howdah_support::clock;
 use howdah_view::node::{
-    Command, NodeView, PgTimestamp, PostgresStatus, RestartOutcome, Snapshot, ViewSender, Xlog,
+    Command, NodeView, PgTimestamp, PostgresStatus, RestartOutcome, Snapshot, SynchronousMode,
+    ViewSender, Xlog,
 };
+use howdah_view::overview::Listed;
+use howdah_view::readings::{ActivityRequests, Readings, Room, Sample, Usage, Volume};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 
@@ -32,12 +36,15 @@ struct Served {
     view: ViewSender,
     /// Restarts that the API has asked its agent for.
     restarts: Receiver<()>,
+    /// Ends the API when it is notified.
+    stop: Arc<tokio::sync::Notify>,
 }
 
 /// A node `pg1` with an API and a cluster of three in its store.
 struct Node {
     address: String,
     view: ViewSender,
+    stop: Arc<tokio::sync::Notify>,
     store: MemoryStore,
     identity: Identity,
     /// The other members have their own APIs, so a test can check which member receives a request.
@@ -75,10 +82,15 @@ fn serve(name: &str, role: Role, store: &MemoryStore) -> Served {
                 latest_end: None,
             },
         },
-        replication_state: None,
+        replication_state: (role != Role::Primary).then_some(ReplicationState::Streaming),
         replication: Vec::new(),
         replaying: false,
     });
+    view.readings.replace(readings(role));
+    let (activity, mut callers) = mpsc::channel(1);
+    view.activity = Some(ActivityRequests(activity));
+    let stop = Arc::new(tokio::sync::Notify::new());
+    let stopped = stop.clone();
     let (view, seen) = watch::channel(Arc::new(view));
     let credentials = BasicAuth {
         username: "ops".to_owned(),
@@ -122,13 +134,79 @@ fn serve(name: &str, role: Role, store: &MemoryStore) -> Served {
                     }
                 }
             };
-            tokio::join!(bound.serve(), agent);
+            let server = async {
+                while let Some(caller) = callers.recv().await {
+                    let _ = caller.send(Ok(Arc::new(blocked_migration())));
+                }
+            };
+            tokio::select! {
+                _ = async { tokio::join!(bound.serve(), agent, server) } => {}
+                () = stopped.notified() => {}
+            }
         });
     });
     Served {
         address: address.recv_timeout(Duration::from_secs(10)).unwrap(),
         view,
         restarts,
+        stop,
+    }
+}
+
+/// Ten minutes of a server with some work.
+fn readings(role: Role) -> Readings {
+    let (now, mut transactions) = (clock::now(), 0);
+    let sample = |round: u64| {
+        transactions += 2000 + (round * round % 23 * 40) as i64;
+        let ago = Duration::from_secs(10 * (59 - round));
+        Some(Sample {
+            at: Moment(now.0.checked_sub(ago)?),
+            transactions,
+            lag: (role != Role::Primary).then_some(round * round % 17 * 1024),
+        })
+    };
+    Readings {
+        volumes: vec![Volume {
+            name: "data".to_owned(),
+            bytes: Room {
+                free: 62 << 30,
+                total: 100 << 30,
+            },
+            inodes: None,
+            device: 1,
+        }],
+        data_size: Some(31 << 30),
+        history: (0..60).filter_map(sample).collect(),
+        server: Some(Usage {
+            connections: if role == Role::Primary { 41 } else { 5 },
+            connection_limit: 97,
+            ..Usage::default()
+        }),
+        ..Readings::default()
+    }
+}
+
+fn blocked_migration() -> Activity {
+    let blocker = Backend {
+        pid: 71,
+        role: "shop".to_owned(),
+        state: "idle in transaction".to_owned(),
+        transaction_seconds: Some(80.0),
+        statement: "SELECT '<img src=x onerror=alert(1)>'".to_owned(),
+        ..Backend::default()
+    };
+    let migration = Backend {
+        pid: 72,
+        lock_wait: Some(LockWait {
+            seconds: 64.0,
+            mode: "AccessExclusiveLock".to_owned(),
+            blocked_by: vec![71],
+        }),
+        ..Backend::default()
+    };
+    Activity {
+        sessions: vec![blocker, migration],
+        ..Activity::default()
     }
 }
 
@@ -143,11 +221,26 @@ impl Node {
         let node = Node {
             address: pg1.address,
             view: pg1.view,
+            stop: pg1.stop,
             pg2: serve("pg2", Role::Replica, &store),
             pg3: serve("pg3", Role::Replica, &store),
             store,
             identity: identity("pg1"),
         };
+        let addresses = [&node.address, &node.pg2.address, &node.pg3.address];
+        let listed = addresses.iter().zip(1..).map(|(address, number)| Listed {
+            name: format!("pg{number}"),
+            host: format!("pg{number}"),
+            api_url: format!("http://{address}/patroni"),
+        });
+        let listed: Arc<[Listed]> = listed.collect();
+        for view in [&node.view, &node.pg2.view, &node.pg3.view] {
+            view.send_modify(|view| {
+                let view = Arc::make_mut(view);
+                view.listed = listed.clone();
+                view.settings.synchronous_mode = SynchronousMode::Quorum;
+            });
+        }
         node.put("config", &json!({"ttl": 30}));
         node.put("initialize", &json!(7_301_234_567_890_123_456_u64));
         node.put("status", &json!({"optime": 100_000_000}));
@@ -233,6 +326,139 @@ fn rows(browser: &mut Browser) -> Vec<String> {
     serde_json::from_value(browser.eval(script)).unwrap()
 }
 
+#[track_caller]
+fn await_text(browser: &mut Browser, id: &str, part: &str) {
+    browser.until(&format!(
+        "document.getElementById('{id}')?.innerText.includes({part:?})"
+    ));
+}
+
+/// Checks that the page fits a phone and a wide screen, and saves pictures of both on request.
+fn photograph(browser: &mut Browser, state: &str) {
+    use base64::Engine as _;
+    let light = json!({"features": [{"name": "prefers-color-scheme", "value": "light"}]});
+    browser.call("Emulation.setEmulatedMedia", light);
+    for (width, height) in [(360, 1300), (1040, 790)] {
+        let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
+        browser.call("Emulation.setDeviceMetricsOverride", metrics);
+        assert!(
+            browser
+                .eval("document.documentElement.scrollWidth")
+                .as_u64()
+                .unwrap()
+                <= width
+        );
+        if let Some(folder) = std::env::var_os("HOWDAH_SCREENSHOTS") {
+            let picture = browser.call("Page.captureScreenshot", json!({"format": "png"}));
+            let bytes =
+                base64::engine::general_purpose::STANDARD.decode(picture["data"].as_str().unwrap());
+            let file = std::path::Path::new(&folder).join(format!("{state}-{width}.png"));
+            std::fs::write(file, bytes.unwrap()).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_missing_member_keeps_its_row() {
+    let node = Node::start();
+    node.pg3.stop.notify_one();
+    let mut browser = Browser::open(&node.url());
+    let sentence = "pg3 is down; one more loss stops writes. Start pg3";
+    await_text(&mut browser, "state", sentence);
+    assert!(
+        rows(&mut browser)[2].starts_with("pg3 down"),
+        "{:?}",
+        rows(&mut browser)
+    );
+
+    // The store forgets the member, and a page that is opened then has never seen it.
+    node.view.send_modify(|view| {
+        let snapshot = Arc::make_mut(view).snapshot.as_mut().unwrap();
+        Arc::make_mut(&mut snapshot.cluster).members.pop_last();
+    });
+    browser = Browser::open(&node.url());
+    await_text(&mut browser, "state", sentence);
+    assert_eq!(rows(&mut browser)[2], "pg3 down");
+    photograph(&mut browser, "missing");
+    assert!(browser.faults.is_empty(), "{:?}", browser.faults);
+}
+
+#[test]
+fn a_routers_page_shows_no_dead_leader_as_running() {
+    let node = Node::start();
+    let snapshot = node.view.borrow().snapshot.clone();
+    node.pg2
+        .view
+        .send_modify(|view| Arc::make_mut(view).snapshot = snapshot);
+    let (_router, mut browser) = open_at_router(&node.pg2.view, &node.pg2.address);
+    await_text(&mut browser, "state", "All 3 members are up.");
+
+    node.stop.notify_one();
+    node.pg3.stop.notify_one();
+    node.pg2
+        .view
+        .send_modify(|view| Arc::make_mut(view).snapshot = None);
+    await_text(
+        &mut browser,
+        "state",
+        "pg1 and pg3 are down, and writes have stopped.",
+    );
+    await_text(&mut browser, "summary", "Nobody leads");
+    assert!(
+        rows(&mut browser).contains(&"pg1 down".to_owned()),
+        "{:?}",
+        rows(&mut browser)
+    );
+    photograph(&mut browser, "stopped");
+
+    node.pg2.stop.notify_one();
+    await_text(&mut browser, "summary", "The leader is unknown");
+    assert!(rows(&mut browser).iter().all(|it| it.contains(" unknown")));
+    assert!(browser.faults.is_empty(), "{:?}", browser.faults);
+}
+
+#[test]
+fn a_blocked_session_is_counted_for_all_and_named_after_signing_in() {
+    let node = Node::start();
+    let mut browser = Browser::open(&node.url());
+    await_text(&mut browser, "state", "All 3 members are up.");
+    assert!(!browser.text().contains("has waited"));
+
+    let mut blocked = readings(Role::Primary);
+    let usage = blocked.server.as_mut().unwrap();
+    (usage.lock_waits, usage.longest_lock_wait_seconds) = (1, 64);
+    usage.oldest_transaction_seconds = 80;
+    node.view.borrow().readings.replace(blocked);
+    await_text(
+        &mut browser,
+        "locks",
+        "1 session on pg1 has waited up to 64 s for a lock.",
+    );
+    assert_ne!(
+        browser.eval("document.getElementById('state').className"),
+        "good"
+    );
+    assert!(!browser.text().contains("shop"));
+
+    sign_in(&mut browser, "pa:ss");
+    await_text(&mut browser, "locks", "SELECT pg_terminate_backend(71);");
+    await_text(
+        &mut browser,
+        "locks",
+        "(shop) is idle in transaction, open for 80 s: SELECT '<img",
+    );
+    photograph(&mut browser, "blocked");
+    assert!(browser.faults.is_empty(), "{:?}", browser.faults);
+}
+
+fn sign_in(browser: &mut Browser, password: &str) {
+    browser.eval("document.getElementById('sign').click()");
+    browser.eval(&format!(
+        "document.getElementById('user').value = 'ops'; document.getElementById('password').value = '{password}';
+         document.querySelector('#d-sign button[value=yes]').click()"
+    ));
+}
+
 #[test]
 fn it_shows_the_cluster_and_follows_it() {
     let node = Node::start();
@@ -259,15 +485,27 @@ fn it_shows_the_cluster_and_follows_it() {
     for part in [
         "demo",
         "pg1 leads · 3 members",
-        "pg2 is not the leader (pg1 is)",
+        "2026-02-01 00:00:00 UTC",
         "0/5000000",
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
+    await_text(&mut browser, "state", "All 3 members are up.");
+    let text = browser.text();
+    for part in [
+        "PostgreSQL 17.2 · Howdah 0.",
+        "41 of 97",
+        "62 GB, 62 %",
+        "Data: 31 GB",
+    ] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    assert!(!text.contains("is not the leader"), "{text}");
     assert_eq!(
         browser.eval("document.querySelectorAll('svg polyline').length"),
-        2
+        3
     );
+
     // The page shows a new leader and a pause without being reloaded.
     node.put("config", &json!({"pause": true}));
     node.lead("pg2");
@@ -287,8 +525,6 @@ fn it_shows_the_cluster_and_follows_it() {
     assert_eq!(rows(&mut browser).len(), 3);
     node.publish();
     browser.until("document.getElementById('trouble').textContent === ''");
-    // The lag chart gains points over time.
-    browser.until("document.querySelector('svg[data-of=pg3] polyline').getAttribute('points').split(' ').length > 1");
     assert!(browser.faults.is_empty(), "{:?}", browser.faults);
 }
 
@@ -299,14 +535,6 @@ fn buttons_are_for_those_who_have_signed_in() {
     browser.until("document.querySelectorAll('#members tr').length === 3");
     let visible = "[...document.querySelectorAll('button')].filter(button => button.offsetParent).map(button => button.textContent)";
     assert_eq!(browser.eval(visible), json!(["Sign in"]));
-    let sign_in = |browser: &mut Browser, password: &str| {
-        browser.eval("document.getElementById('sign').click()");
-        let fill = format!(
-            "document.getElementById('user').value = 'ops'; document.getElementById('password').value = '{password}';
-             document.querySelector('#d-sign button[value=yes]').click()"
-        );
-        browser.eval(&fill);
-    };
     sign_in(&mut browser, "wrong");
     browser.until(
         "document.getElementById('notice').textContent === 'Not signed in: not authenticated'",
@@ -365,30 +593,34 @@ impl Drop for Router {
     }
 }
 
-#[test]
-fn a_router_shows_it_without_buttons() {
-    let node = Node::start();
+/// Starts a router that follows this member, and opens its page.
+fn open_at_router(view: &ViewSender, member: &str) -> (Router, Browser) {
     let [port, status] = [(); 2].map(|()| {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap()
     });
     // Make the agent appear to have completed a turn.
-    node.view
-        .send_modify(|view| Arc::make_mut(view).counters.turns = 1);
+    view.send_modify(|view| Arc::make_mut(view).counters.turns = 1);
     let router = std::process::Command::new(env!("CARGO_BIN_EXE_howdah"))
         .arg("router")
         .env_clear()
-        .env("PATRONI_ROUTER_MEMBERS", &node.address)
+        .env("PATRONI_ROUTER_MEMBERS", member)
         .env("PATRONI_ROUTER_LISTEN", port.to_string())
         .env("PATRONI_ROUTER_STATUS_LISTEN", status.to_string())
         .spawn();
-    let _router = Router(router.unwrap());
+    let router = Router(router.unwrap());
     let end = clock::now() + Duration::from_secs(20);
     while std::net::TcpStream::connect(status).is_err() {
         assert!(clock::now() < end, "the router does not listen");
         std::thread::yield_now();
     }
-    let mut browser = Browser::open(&format!("http://{status}/"));
+    (router, Browser::open(&format!("http://{status}/")))
+}
+
+#[test]
+fn a_router_shows_it_without_buttons() {
+    let node = Node::start();
+    let (_router, mut browser) = open_at_router(&node.view, &node.address);
     browser.until("document.querySelectorAll('#members tr').length === 3");
     let text = browser.text();
     for part in [
@@ -422,7 +654,7 @@ const CONTRAST: &str = r"(() => {
 fn it_fits_phones_and_can_be_read_light_and_dark_and_aloud() {
     let node = Node::start();
     let mut browser = Browser::open(&node.url());
-    browser.until("document.querySelectorAll('#members tr').length === 3");
+    await_text(&mut browser, "state", "All 3 members are up.");
     for (width, height) in [(320, 640), (390, 844), (1280, 800)] {
         let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
         browser.call("Emulation.setDeviceMetricsOverride", metrics);
@@ -454,26 +686,17 @@ fn it_fits_phones_and_can_be_read_light_and_dark_and_aloud() {
             ("table", "History of the leadership"),
             ("columnheader", "Lag"),
             ("rowheader", "pg2"),
-            ("image", "Lag of pg3 in the last 3 minutes: at most 9.5 MB"),
+            ("image", "Transactions per second: now"),
             ("button", "Sign in"),
         ] {
             assert!(has(role, part), "no {role} {part:?} at {width}: {spoken:?}");
         }
     }
-    if let Some(path) = std::env::var_os("HOWDAH_SCREENSHOT") {
-        browser.call(
-            "Emulation.setEmulatedMedia",
-            json!({"features": [{"name": "prefers-color-scheme", "value": "light"}]}),
-        );
-        browser.call(
-            "Emulation.setDeviceMetricsOverride",
-            json!({"width": 900, "height": 640, "deviceScaleFactor": 1, "mobile": false}),
-        );
-        let picture = browser.call("Page.captureScreenshot", json!({"format": "png"}));
-        use base64::Engine as _;
-        let bytes =
-            base64::engine::general_purpose::STANDARD.decode(picture["data"].as_str().unwrap());
-        std::fs::write(path, bytes.unwrap()).unwrap();
-    }
+    let streams =
+        json!({"role": "replica", "replication_state": "streaming", "xlog_location": 100_000_000});
+    node.member("pg3", 3, &streams);
+    node.publish();
+    browser.until("!document.body.innerText.includes('replicatefrom')");
+    photograph(&mut browser, "healthy");
     assert!(browser.faults.is_empty(), "{:?}", browser.faults);
 }

@@ -51,6 +51,13 @@ pub(super) fn tasks(page: &mut Page, tasks: &TaskResults) {
 
 pub(super) fn add(page: &mut Page, readings: &Readings) {
     volumes(page, &readings.volumes);
+    if let Some(bytes) = readings.data_size {
+        page.gauge(
+            "howdah_postgres_data_bytes",
+            "Size of all databases.",
+            bytes,
+        );
+    }
     if let Some(server) = &readings.server {
         usage(page, server);
     }
@@ -69,6 +76,15 @@ pub(super) fn add(page: &mut Page, readings: &Readings) {
 }
 
 fn volumes(page: &mut Page, volumes: &[Volume]) {
+    page.family(
+        "howdah_volume_shared",
+        "1 if the volume is the same disk as another, which has 0.",
+        "volume",
+        volumes.iter().enumerate().map(|(at, it)| {
+            let is_shared = volumes[..at].iter().any(|other| it.is_same_as(other));
+            (it.name.as_str(), u8::from(is_shared))
+        }),
+    );
     let mut add = |name, help, read: fn(&Volume) -> Option<u64>| {
         let samples = (volumes.iter()).filter_map(|it| Some((it.name.as_str(), read(it)?)));
         page.family(name, help, "volume", samples);
@@ -101,6 +117,26 @@ fn usage(page: &mut Page, server: &Usage) {
         "howdah_postgres_connections_limit",
         "Sessions at which ordinary users are refused: max_connections less the reserved ones.",
         server.connection_limit,
+    );
+    page.counter(
+        "howdah_postgres_transactions_total",
+        "Commits and rollbacks in all databases.",
+        server.transactions,
+    );
+    page.gauge(
+        "howdah_postgres_lock_waits",
+        "Processes that wait for a lock.",
+        server.lock_waits,
+    );
+    page.gauge(
+        "howdah_postgres_longest_lock_wait_seconds",
+        "How long the oldest wait for a lock has lasted, 0 if there is none.",
+        server.longest_lock_wait_seconds,
+    );
+    page.gauge(
+        "howdah_postgres_oldest_transaction_seconds",
+        "Age of the oldest open or prepared transaction, 0 if there is none.",
+        server.oldest_transaction_seconds,
     );
     page.gauge(
         "howdah_postgres_transaction_id_age",

@@ -60,7 +60,10 @@ pub(super) async fn start(
     let live = tasks::live::start(&context);
     tasks::pooler::start(&context, pooler_password);
     match config.production {
-        Some(_) => tasks::replication_role::start(&context),
+        Some(_) => {
+            tasks::replication_role::start(&context);
+            tasks::statements::start(&context);
+        }
         None => tasks::name_at_source::start(&context, store.clone()),
     }
     tasks::subscriptions::start(&context);
@@ -81,7 +84,7 @@ pub(super) async fn start(
     tasks::certificates::start(&context);
     tasks::prewarm::start(&context);
     tasks::statistics::start(&context);
-    tasks::readings::start(config, api.settings.subscribe(), &context);
+    let activity = tasks::readings::start(config, api.settings.subscribe(), &context);
     let custody = tasks::custody::start(&context);
     let (parameters, configured) = watch::channel(effective.parameters.clone());
     tasks::silent_clients::start(&context, configured.clone());
@@ -93,6 +96,7 @@ pub(super) async fn start(
     view.send_modify(|view| {
         let mut next = (**view).clone();
         next.live = Some(live);
+        next.activity = Some(activity);
         next.backups = Some(backups);
         next.upgrades = Some(upgrades);
         next.moves = Some(moves);

@@ -1,7 +1,10 @@
 //! Takes the [readings](howdah_view::readings) for `/metrics`: after each scrape, and seldom while nobody scrapes, so that an idle member stays idle.
 //! Each round also logs the server's new [hazards](howdah_view::production::hazards).
 
-use std::collections::BTreeMap;
+mod data_size;
+mod kept_session;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +15,19 @@ use howdah_core::types::{PgState, WallTime};
 use howdah_member::task::Task;
 use howdah_postgres::Settings;
 use howdah_postgres::inspection::{hazards, usage};
-use howdah_postgres::sql::{Session, SqlError, Target};
 use howdah_support::clock;
 use howdah_tls::expiry;
 use howdah_tls::pem::Pem;
 use howdah_view::node::{NodeView, SynchronousMode};
+use howdah_view::overview::GRAPH_PERIOD;
 use howdah_view::production::findings::Finding;
-use howdah_view::readings::{ArchiveBacklog, Readings, Slot, Usage, Volume};
+use howdah_view::readings::{
+    ActivityRequests, ArchiveBacklog, Readings, Sample, Slot, Usage, Volume,
+};
 use tokio::sync::watch;
 
+use self::data_size::DataSize;
+use self::kept_session::KeptSession;
 use super::Context;
 use crate::host::blocking_worker::BlockingWorker;
 
@@ -35,7 +42,7 @@ pub(in crate::host) fn start(
     config: &Config,
     api: watch::Receiver<Arc<ApiSettings>>,
     context: &Context,
-) {
+) -> ActivityRequests {
     let store = match &config.dcs {
         DcsSection::Raft(raft) if raft.self_addr.is_some() => Some(raft.data_dir.clone()),
         _ => None,
@@ -44,9 +51,11 @@ pub(in crate::host) fn start(
         store,
         ..Reader::default()
     };
+    let activity = reader.session.clone().serve_activity(context);
     context.start_worker(Task::READINGS, async move |it| {
         keep_reading(&mut reader, &api, it.clone()).await
     });
+    activity
 }
 
 async fn keep_reading(
@@ -64,11 +73,14 @@ async fn keep_reading(
         let mut readings = reader.read(&settings, tls, is_running).await;
         let view = context.view.borrow().clone();
         add_missing_slots(&mut readings, &view);
+        reader.add_history(&mut readings, &view);
+        let has_server = readings.server.is_some();
+        if has_server && is_scraped {
+            readings.data_size = reader.data_size.read(settings.data_dir.clone());
+        }
         cache.replace(readings);
-        reader.log_hazards(&view).await;
-        // An open session still answers when the server has no connection left, which is when its count matters most.
-        if !is_scraped {
-            reader.session = None;
+        if has_server {
+            reader.log_hazards(&settings, &view).await;
         }
         tokio::time::sleep_until(clock::beat(MIN_INTERVAL)).await;
         tokio::select! {
@@ -102,7 +114,9 @@ fn add_missing_slots(readings: &mut Readings, view: &NodeView) {
 struct Reader {
     /// The directory of the embedded store, if this member is one of its nodes.
     store: Option<PathBuf>,
-    session: Option<Session>,
+    session: KeptSession,
+    data_size: DataSize,
+    history: VecDeque<Sample>,
     /// The server's last answer. An expired certificate may be the reason why there is no newer one, so its files are still read.
     last_usage: Usage,
     /// Each has a worker of its own, so that a hanging volume does not hide the certificates.
@@ -124,7 +138,8 @@ impl Reader {
         let mut readings = Readings::default();
         let mut problems = Vec::new();
         if is_running {
-            match self.query(settings).await {
+            let query = async |session: &_| usage::query(session, &settings.data_dir).await;
+            match self.session.run(settings, query).await {
                 Ok(usage) => {
                     self.last_usage = usage.clone();
                     readings.server = Some(usage);
@@ -157,22 +172,24 @@ impl Reader {
         readings
     }
 
-    async fn query(&mut self, settings: &Settings) -> Result<Usage, SqlError> {
-        let session = match self.session.take().filter(|it| !it.is_closed()) {
-            Some(session) => session,
-            None => (Target::local(settings).named("Patroni metrics").connect()).await?,
-        };
-        let usage = usage::query(&session, &settings.data_dir).await?;
-        self.session = Some(session);
-        Ok(usage)
+    fn add_history(&mut self, readings: &mut Readings, view: &NodeView) {
+        let now = clock::now();
+        self.history.retain(|it| now.since(it.at) <= GRAPH_PERIOD);
+        self.history
+            .extend(readings.server.as_ref().map(|it| Sample {
+                at: now,
+                transactions: it.transactions,
+                lag: view.replay_lag(view.current_cluster(now).map(AsRef::as_ref)),
+            }));
+        readings.history.clone_from(&self.history);
     }
 
-    /// Warns once about each hazard. It uses the session of the last round, so that it costs no further login.
-    async fn log_hazards(&mut self, view: &NodeView) {
-        let Some(session) = &self.session else { return };
+    /// Warns once about each hazard.
+    async fn log_hazards(&mut self, settings: &Settings, view: &NodeView) {
         let is_promised =
             view.settings.synchronous_mode != SynchronousMode::Off && view.is_leader(clock::now());
-        match hazards::query(session, &view.member_names()).await {
+        let query = async |session: &_| hazards::query(session, &view.member_names()).await;
+        match self.session.run(settings, query).await {
             Ok(hazards) => {
                 let found = howdah_view::production::hazards::findings(&hazards, is_promised);
                 for new in found.iter().filter(|it| !self.hazards.contains(it)) {

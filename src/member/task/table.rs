@@ -77,6 +77,7 @@ impl Task {
     pub const COPY_WAL: Task         = task("copy_wal",         Primary, &[],                      (1, 1),   AtOnce);
     pub const SUBSCRIPTIONS: Task    = task("subscriptions",    Primary, &[Pause, StandbyCluster], (10, 10), IfLasting);
     pub const STATISTICS: Task       = task("statistics",       Primary, &[Pause, StandbyCluster], (60, 60), AtOnce);
+    pub const STATEMENTS: Task       = task("statements",       Primary, &[Pause, Move, StandbyCluster], (10, 60), IfLasting);
     pub const PREWARM: Task          = task("prewarm",          Primary, &[Pause, StandbyCluster], (60, 60), AtOnce);
     pub const DEFAULTS: Task         = task("defaults",         Leader,  &[Pause],                 (1, 10),  AtOnce);
     pub const NAME_AT_SOURCE: Task   = task("name_at_source",   Leader,  &[Pause],                 (1, 60),  AtOnce);
@@ -101,6 +102,7 @@ impl Task {
     pub const VARIABLES: Task           = worker("variables");
     pub const DECLARED_ROLES: Task      = worker("declared_roles");
     pub const READINGS: Task            = worker("readings");
+    pub const ACTIVITY: Task            = worker("activity");
     pub const LIVE_STATUS: Task         = worker("live_status");
     pub const HOST_ADDRESSES: Task      = worker("host_addresses");
     pub const WAL_RECEIVER: Task        = worker("wal_receiver");

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -9,6 +10,11 @@ use howdah_core::types::{PgVersion, WallTime};
 
 use crate::sql::{Session, SqlError, other_clients};
 use crate::wal;
+
+/// The number of sessions at which ordinary users are refused.
+pub(super) const CONNECTION_LIMIT_SQL: &str =
+    "current_setting('max_connections')::int8 - (SELECT sum(setting::int4) FROM pg_settings
+    WHERE name IN ('superuser_reserved_connections', 'reserved_connections'))";
 
 /// The file system under one of the member's directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +24,15 @@ pub struct Volume {
     pub bytes: Room,
     /// `None` on a file system that has no fixed number of them.
     pub inodes: Option<Room>,
+    pub device: u64,
+}
+
+impl Volume {
+    /// Whether both fill up together. A directory with a quota of its own has another size.
+    #[must_use]
+    pub fn is_same_as(&self, other: &Volume) -> bool {
+        (self.device, self.bytes.total) == (other.device, other.bytes.total)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +49,13 @@ pub struct Usage {
     pub connections: i64,
     /// The number of sessions at which ordinary users are refused.
     pub connection_limit: i64,
+    /// Commits and rollbacks in all databases, since the statistics were reset.
+    pub transactions: i64,
+    /// The processes that wait for a lock.
+    pub lock_waits: i64,
+    pub longest_lock_wait_seconds: i64,
+    /// The age of the oldest open or prepared transaction of a client.
+    pub oldest_transaction_seconds: i64,
     pub transaction_id_age: i64,
     /// `None` before PostgreSQL 9.5.
     pub multixact_id_age: Option<i64>,
@@ -75,19 +97,32 @@ pub async fn query(session: &Session, data_dir: &Path) -> Result<Usage, SqlError
     // A database whose drop was interrupted has the connection limit -2. It is never vacuumed, and PostgreSQL does not count it.
     let statement = format!(
         "SELECT (SELECT count(*) + 1 FROM pg_stat_activity WHERE {clients}),
-            current_setting('max_connections')::int8 - (SELECT sum(setting::int4) FROM pg_settings
-                WHERE name IN ('superuser_reserved_connections', 'reserved_connections')),
+            {CONNECTION_LIMIT_SQL},
             max(age(datfrozenxid))::int8, {multixacts}::int8,
             current_setting('archive_mode') = 'always' OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery(),
             current_setting('ssl')::bool, current_setting('ssl_cert_file'), current_setting('ssl_ca_file')
          FROM pg_database WHERE datconnlimit <> -2"
     );
     let row = session.query_one(&statement, &[]).await?;
+    let statement = format!(
+        "SELECT (SELECT sum(xact_commit + xact_rollback)::int8 FROM pg_stat_database), count(*), coalesce({}, 0)::int8,
+                (SELECT coalesce({}, 0)::int8 FROM (
+                    SELECT xact_start FROM pg_stat_activity WHERE {clients} UNION ALL SELECT prepared FROM pg_prepared_xacts) t)
+         FROM ({}) w",
+        age_sql("min(since)"),
+        age_sql("min(xact_start)"),
+        awaited_locks_sql(version)
+    );
+    let work = session.query_one(&statement, &[]).await?;
     let has_tls: bool = row.try_get(5)?;
     let file = |name: &str| (has_tls && !name.is_empty()).then(|| data_dir.join(name));
     Ok(Usage {
         connections: row.try_get(0)?,
         connection_limit: row.try_get(1)?,
+        transactions: work.try_get(0)?,
+        lock_waits: work.try_get(1)?,
+        longest_lock_wait_seconds: work.try_get(2)?,
+        oldest_transaction_seconds: work.try_get(3)?,
         transaction_id_age: row.try_get(2)?,
         multixact_id_age: row.try_get(3)?,
         archives: row.try_get(4)?,
@@ -95,6 +130,32 @@ pub async fn query(session: &Session, data_dir: &Path) -> Result<Usage, SqlError
         authorities: file(row.try_get(7)?),
         slots: slots(session, version).await?,
     })
+}
+
+/// A query for the locks that are waited for, with the columns `pid`, `mode`, `object` and `since`.
+///
+/// Reading `pg_locks` briefly stops every process that takes a lock, so it is read only if somebody waits.
+pub(super) fn awaited_locks_sql(version: PgVersion) -> String {
+    let waits = match version >= PgVersion(90_600) {
+        true => "wait_event_type = 'Lock'",
+        false => "waiting",
+    };
+    // Before 14, a wait is taken to be as old as its statement.
+    let since = match version.at_least(14) {
+        true => "coalesce(l.waitstart, now())",
+        false => "a.query_start",
+    };
+    format!(
+        "SELECT pid, l.mode, {since} AS since,
+                ROW(l.locktype, l.database, l.relation, l.page, l.tuple, l.virtualxid, l.transactionid, l.classid, l.objid, l.objsubid)::text AS object
+         FROM pg_locks l JOIN pg_stat_activity a USING (pid)
+         WHERE NOT l.granted AND EXISTS (SELECT FROM pg_stat_activity WHERE {waits})"
+    )
+}
+
+/// An expression for the seconds that have passed since `time`.
+pub(super) fn age_sql(time: &str) -> String {
+    format!("abs(extract(epoch FROM clock_timestamp() - {time}))::float8")
 }
 
 async fn slots(session: &Session, version: PgVersion) -> Result<Vec<Slot>, SqlError> {
@@ -159,6 +220,7 @@ pub fn volume(name: String, directory: &Path) -> io::Result<Volume> {
     let found = rustix::fs::statvfs(directory)?;
     Ok(Volume {
         name,
+        device: fs::metadata(directory)?.dev(),
         bytes: Room {
             free: found.f_bavail.saturating_mul(found.f_frsize),
             total: found.f_blocks.saturating_mul(found.f_frsize),
@@ -168,6 +230,18 @@ pub fn volume(name: String, directory: &Path) -> io::Result<Volume> {
             total: found.f_files,
         }),
     })
+}
+
+/// The size of all databases, in every tablespace. It takes as long as there are files.
+#[must_use]
+pub fn data_size(data_dir: &Path) -> u64 {
+    let tablespaces = fs::read_dir(data_dir.join("pg_tblspc"));
+    let tablespaces = tablespaces.into_iter().flatten().flatten();
+    let places = ["base", "global"].map(|it| data_dir.join(it)).into_iter();
+    (places.chain(tablespaces.map(|it| it.path())))
+        .filter_map(|it| it.canonicalize().ok())
+        .map(|it| crate::directory::size(&it))
+        .sum()
 }
 
 /// Counts the segments that wait for the archive, including those that a former leader has left.

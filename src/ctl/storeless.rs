@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use howdah_config::Config;
 use howdah_peers::Client;
 use howdah_view::documents::Explain;
-use howdah_view::overview::listed;
+use howdah_view::listed::listed;
 use howdah_view::overview::state::Severity;
 use hyper::Method;
 

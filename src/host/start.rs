@@ -210,7 +210,7 @@ async fn open_api(
     let mut view = NodeView::starting(config.name.clone(), &config.scope, now);
     view.group = config.citus.as_ref().map(|citus| citus.group);
     view.volumes = Volumes::of(config);
-    view.listed = howdah_view::overview::listed(config).into();
+    view.listed = howdah_view::listed::listed(config).into();
     let (view, views) = watch::channel(Arc::new(view));
     let (sender, commands) = mpsc::channel(64);
     let (api_settings, api_watch) = watch::channel(Arc::new(ApiSettings::from_config(config)));

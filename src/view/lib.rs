@@ -2,6 +2,7 @@
 
 pub mod backups;
 pub mod documents;
+pub mod listed;
 pub mod node;
 pub mod overview;
 pub mod page;

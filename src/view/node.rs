@@ -217,7 +217,7 @@ pub struct NodeView {
     /// The handle for reading what the server's sessions do.
     pub activity: Option<readings::ActivityRequests>,
     /// The members that the configuration lists.
-    pub listed: Arc<[crate::overview::Listed]>,
+    pub listed: Arc<[crate::listed::Listed]>,
     /// How the tasks beside the loop have fared.
     pub tasks: TaskResults,
     pub volumes: crate::space::Volumes,

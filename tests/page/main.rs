@@ -19,11 +19,11 @@ use howdah_member::dcs::memory::{MemoryNode, MemoryStore};
 use howdah_peers::ClientSettings;
 use howdah_postgres::inspection::activity::{Activity, Backend, LockWait};
 use howdah_support::clock;
+use howdah_view::listed::Listed;
 use howdah_view::node::{
     Command, NodeView, PgTimestamp, PostgresStatus, RestartOutcome, Snapshot, SynchronousMode,
     ViewSender, Xlog,
 };
-use howdah_view::overview::Listed;
 use howdah_view::readings::{ActivityRequests, Readings, Room, Sample, Usage, Volume};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};

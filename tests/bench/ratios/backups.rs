@@ -1,8 +1,4 @@
-//! Backups, their list, the trial and a restore, with a repository on the same disk.
-
-use std::time::Duration;
-
-use howdah_support::clock;
+//! Backups, the trial and a restore, with a repository on the same disk.
 
 use super::{LIMIT, machine, rows, script, seconds, single, timed};
 use crate::docker::{Container, Lab, image, wait_until};
@@ -20,7 +16,7 @@ const RESTORE: &str = "printf '%s\\n' [global] repo1-path=/backups log-level-fil
     until psql -qc 'SELECT txid_current()'; do sleep 0.05; done";
 
 pub(super) fn measure(report: &mut Report, runs: usize) {
-    for (megabytes, folders) in [(200, 20), (2000, 200)] {
+    for megabytes in [200, 2000] {
         let lab = Lab::new("bench-backups");
         let mount = format!("--volume={}:/backups", lab.volume("backups"));
         let options = [
@@ -59,13 +55,6 @@ pub(super) fn measure(report: &mut Report, runs: usize) {
             "MB",
             "pgBackRest with `repo-block`",
             &[stored],
-        );
-
-        report.ratio(
-            &format!("a later `backup list` with {folders} folders of WAL"),
-            "s",
-            "`info` and `repo-ls`",
-            &list(&db, folders, runs),
         );
 
         let (mut restores, mut trials) = (Vec::new(), Vec::new());
@@ -115,35 +104,4 @@ fn trial(lab: &Lab, db: &Container, options: &[&str]) -> f64 {
             again.logs().contains("trial restore succeeded")
         })
     })
-}
-
-/// Lists the backups while the archive has this many more folders with 256 empty segments each. The member has listed them once before, as it does by itself.
-fn list(db: &Container, folders: u32, runs: usize) -> Vec<[f64; 2]> {
-    let names = format!(
-        "cd /backups/archive/demo/*-1; folders=$(printf '00000001%08X ' $(seq 4096 {}))",
-        4095 + folders
-    );
-    let checksum = "0".repeat(40);
-    script(
-        db,
-        &format!(
-            "{names}; for it in $folders; do mkdir $it; touch $(printf \"$it/$it%08X-{checksum}.zst \" $(seq 0 255)); done"
-        ),
-    );
-    // The first listing of new folders is pgBackRest's own. The command waits only so long for it, and then shows the previous one.
-    wait_until("the folders have been listed once", LIMIT, || {
-        timed(db, "patronictl backup list") < 5.0
-    });
-    let peer = format!(
-        "{PGBACKREST} info; {PGBACKREST} repo-ls --recurse --output=json archive/demo >/dev/null"
-    );
-    let times = Vec::from_iter((0..runs).map(|_| {
-        // A member answers from memory for some seconds, which would measure nothing.
-        let stale = clock::now() + Duration::from_secs(6);
-        let theirs = timed(db, &peer);
-        wait_until("the last listing is stale", LIMIT, || clock::now() > stale);
-        [timed(db, "patronictl backup list"), theirs]
-    }));
-    script(db, &format!("{names}; rm -r $folders"));
-    times
 }

@@ -11,6 +11,10 @@ pub(in crate::host) fn start(context: &Context) {
     let condition = |view: &NodeView| view.is_writable().then_some(());
     context.start(Task::STATEMENTS, condition, async |context| {
         let settings = context.settings();
+        // The agent leaves template1 a moment after a move has ended. An extension there would reach every new database.
+        if settings.database == "template1" {
+            return Ok(Next::Turn);
+        }
         let created = statements::provide_view(&settings).await;
         if created.context("cannot create the extension pg_stat_statements")? {
             let database = settings.database;

@@ -40,7 +40,9 @@ impl KeptSession {
         };
         let outcome = work(&session).await;
         // An error with a code is the server's answer, so the session is still of use.
-        if !outcome.as_ref().is_err_and(|it| it.code().is_none()) {
+        let is_usable = !outcome.as_ref().is_err_and(|it| it.code().is_none());
+        // During a move the agent's database is template1, where a session that stayed would block CREATE DATABASE.
+        if is_usable && settings.database != "template1" {
             *kept = Some(session);
         }
         outcome

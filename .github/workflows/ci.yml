@@ -20,6 +20,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: .ci/publish check "$GITHUB_REF_NAME"
         if: github.ref_type == 'tag'
+      - run: rustup update stable
       - run: .ci/in-debian .ci/run
         env:
           # Every test runs each night and before a release.

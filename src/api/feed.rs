@@ -1,7 +1,6 @@
 //! Streams of server-sent events that resend a document whenever it changes. When there are too many streams, the oldest is closed. Its reader
 //! reconnects if it is still there.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,7 +71,7 @@ pub(super) fn answer(
     };
     let events = stream::unfold(feed, |mut feed| async move {
         let event = feed.next().await?;
-        Some((Ok::<_, Infallible>(Bytes::from(event)), feed))
+        Some((Ok::<_, !>(Bytes::from(event)), feed))
     });
     let mut response = api.reply(
         StatusCode::OK,

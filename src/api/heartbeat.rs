@@ -4,7 +4,6 @@
 //! A leader monitors another member all the time, and receiving heartbeats costs it less than polling. The number of listeners is limited. Their
 //! connections are never evicted, because a closed connection would look as if this member had gone.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -130,7 +129,7 @@ pub(super) fn answer(
                 // An empty line ends an event, so without an event before it, it has no effect.
                 None => Bytes::from_static(b"\n"),
             };
-            Some((Ok::<_, Infallible>(line), (beats, failure_report, listener)))
+            Some((Ok::<_, !>(line), (beats, failure_report, listener)))
         },
     );
     let mut response = Response::new(Body::from_stream(beats));

@@ -5,11 +5,6 @@
 //! and liveness), then the table in `routes`. There, `access` and `callers` guard every route that changes something. It ends in `actions`, in `dynamic`, or
 //! with an answer from the snapshot.
 
-#![expect(
-    clippy::result_large_err,
-    reason = "an answer that ends a handler early is its error; boxing it would only cost"
-)]
-
 mod access;
 mod actions;
 mod activity;

@@ -3,7 +3,6 @@
 //! A connection waits in `pending` until data arrives on it. Only then does it get a task and buffers. It then carries one request after another
 //! for as long as its client wants, within the deadlines and the limit of `connections`.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -272,7 +271,7 @@ async fn exchanges<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             let (api, mark) = (api.clone(), mark.clone());
             async move {
                 let _answering = mark.answering().await;
-                Ok::<Response<Body>, Infallible>(api.answer(request, caller, mark.clone()).await)
+                Ok::<Response<Body>, !>(api.answer(request, caller, mark.clone()).await)
             }
         })
     };

@@ -6,7 +6,6 @@ use howdah_core::secret::Secret;
 use howdah_tls::pem::{Fingerprint, Pem, TlsError};
 use howdah_tls::self_signed::SelfSigned;
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
 use tokio_rustls::TlsAcceptor;
 
@@ -59,7 +58,7 @@ impl Tls {
 
 /// Loads the files. Minimum protocol TLS 1.2.
 pub(crate) fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>, TlsError> {
-    let mut provider = ring::default_provider();
+    let mut provider = howdah_tls::provider();
     if let Some(list) = &settings.ciphers {
         let allowed = ciphers::allowed(list);
         if allowed.is_empty() {

@@ -95,7 +95,7 @@ impl Authority {
             .context("no key follows from this secret; make another with `howdah secret`")?;
         let public = private
             .verifying_key()
-            .to_encoded_point(false)
+            .to_sec1_point(false)
             .as_bytes()
             .to_vec();
         let digest = Sha256::digest(&public);
@@ -170,11 +170,7 @@ impl OwnFiles {
             let chain =
                 CertificateDer::pem_slice_iter(identity.as_bytes()).collect::<Result<_, _>>()?;
             let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
-            Ok(certified_key(
-                chain,
-                key,
-                &rustls::crypto::ring::default_provider(),
-            )?)
+            Ok(certified_key(chain, key, &howdah_tls::provider())?)
         };
         check().with_context(|| {
             let (certfile, keyfile) = (own.certfile.display(), own.keyfile.display());
@@ -382,8 +378,7 @@ mod tests {
         let roots = Pem::from(client.path(TlsFile::ServerAuthorities))
             .roots()
             .unwrap();
-        let verifier =
-            server_verifier(roots, Arc::new(rustls::crypto::ring::default_provider())).unwrap();
+        let verifier = server_verifier(roots, Arc::new(howdah_tls::provider())).unwrap();
         let shown = Pem::from(server.path(TlsFile::Server))
             .certificates()
             .unwrap();

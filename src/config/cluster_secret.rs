@@ -10,7 +10,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use howdah_core::secret::Secret;
-use rand::Rng as _;
+use rand::RngExt as _;
 use ring::hkdf;
 use sha2::{Digest as _, Sha256};
 

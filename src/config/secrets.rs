@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use howdah_core::secret::Secret;
-use rand::Rng;
+use rand::RngExt as _;
 use rand::distr::Alphanumeric;
 use serde_json::{Map, Value};
 
@@ -211,7 +211,7 @@ fn name_superuser(
     superusers: Option<&Superusers>,
 ) -> Option<String> {
     let of_new = config.bootstrap.superuser.as_deref()?;
-    let default = Some(of_new).filter(|_| !config.bootstrap.official);
+    let default = (!config.bootstrap.official).then_some(of_new);
     let name = match superusers {
         Some(there) => there.choose(kept.into_iter().chain(default)),
         None => kept.unwrap_or(of_new),

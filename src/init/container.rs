@@ -121,7 +121,7 @@ impl Container {
         passwd: &str,
         arg0: &OsString,
         args: &[OsString],
-    ) -> anyhow::Result<std::convert::Infallible> {
+    ) -> anyhow::Result<!> {
         let Some(standard) = users(passwd).find(|user| user.name == self.user) else {
             bail!(
                 "started as root, and /etc/passwd has no user {:?} to become: start the container with --user",

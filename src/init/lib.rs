@@ -104,7 +104,6 @@ pub struct Options {
 /// | 70 | init itself could not work |
 ///
 /// If PostgreSQL is still running, it gets a fast shutdown before PID 1 exits, because the kernel would otherwise kill it.
-#[must_use]
 pub fn run(options: Options) -> ExitCode {
     match System::new(options).and_then(|mut system| system.run()) {
         Ok(status) => ExitCode::from(status),

@@ -11,7 +11,6 @@ mod steps;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,7 +142,7 @@ impl Mover {
         }
     }
 
-    async fn lead(&self, requests: &mut mpsc::Receiver<MoveRequest>) -> Infallible {
+    async fn lead(&self, requests: &mut mpsc::Receiver<MoveRequest>) -> ! {
         let mut waiting = VecDeque::new();
         loop {
             self.doing(None);
@@ -187,7 +186,7 @@ impl Mover {
     }
 
     /// Does what the move's phase asks for.
-    async fn look_after(&self) -> Infallible {
+    async fn look_after(&self) -> ! {
         loop {
             let attempt = async {
                 let Some(record) = self.read().await? else {

@@ -778,7 +778,6 @@ impl Target {
 #[cfg(test)]
 mod tests {
     use howdah_core::secret::Secret;
-    use rustls::crypto::ring;
     use rustls::pki_types::PrivateKeyDer;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -907,7 +906,7 @@ mod tests {
             std::fs::write(path("ca.crt"), made.cert.pem()).unwrap();
             let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
             let config =
-                rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+                rustls::ServerConfig::builder_with_provider(Arc::new(howdah_tls::provider()))
                     .with_safe_default_protocol_versions()
                     .unwrap()
                     .with_no_client_auth()

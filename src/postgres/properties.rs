@@ -5,7 +5,7 @@ use howdah_core::types::history::{HistoryEntry, parse_history};
 use howdah_core::types::{Lsn, Timeline};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::Value;
 
 use crate::files::conninfo::{Conninfo, Upstream};

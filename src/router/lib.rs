@@ -388,11 +388,11 @@ async fn show(figures: &LiveCounters, client: &Client, agent: Option<&str>) {
         return std::future::pending().await;
     };
     let (mut shown, mut complaint) = (None, None);
-    for look in 0_u32.. {
+    for look in (0..COUNTERS_RESEND_CHECKS).cycle() {
         tokio::time::sleep_until(clock::beat(COUNTERS_CHECK_INTERVAL)).await;
         let counters = figures.counters();
         // Unchanged counters are repeated now and then, because a restarted agent has none.
-        if shown.as_ref() == Some(&counters) && look % COUNTERS_RESEND_CHECKS != 0 {
+        if shown.as_ref() == Some(&counters) && look != 0 {
             continue;
         }
         let body = serde_json::to_string(&counters).unwrap_or_default();

@@ -64,7 +64,11 @@ pub(super) fn login(packet: &[u8]) -> Option<Login> {
     let length = u32::from_be_bytes(*packet.first_chunk()?) as usize;
     let words = Vec::from_iter(packet.get(8..length)?.split(|byte| *byte == 0));
     let value = |name: &[u8]| {
-        let value = words.chunks_exact(2).rfind(|pair| pair[0] == name)?[1];
+        let value = words
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .rfind(|pair| pair[0] == name)?[1];
         let value = String::from_utf8_lossy(&value[..value.len().min(MAX_NAME_BYTES)]);
         Some(value.into_owned()).filter(|it| !it.is_empty())
     };
@@ -337,7 +341,7 @@ mod tests {
 
     #[test]
     fn a_decision_on_a_first_packet_stands_whatever_follows() {
-        use rand::{Rng as _, SeedableRng as _};
+        use rand::{RngExt as _, SeedableRng as _};
         (0..3000)
             .map(rand::rngs::SmallRng::seed_from_u64)
             .for_each(|mut rng| {

@@ -3,7 +3,6 @@
 //! The page's contents come from any connected member. If that member goes away, another one takes over and the page stays open.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -137,7 +136,7 @@ impl Status {
         };
         let events = stream::unfold(feed, |mut feed| async move {
             let event = feed.next().await?;
-            Some((Ok::<_, Infallible>(Bytes::from(event)), feed))
+            Some((Ok::<_, !>(Bytes::from(event)), feed))
         });
         let headers = [
             (CONTENT_TYPE, "text/event-stream"),
@@ -155,7 +154,7 @@ fn plain(status: StatusCode, text: impl Into<String>) -> Response<Body> {
 async fn exchange(status: Arc<Status>, stream: TcpStream) {
     let service = service_fn(move |request| {
         let status = status.clone();
-        async move { Ok::<_, Infallible>(status.answer(request).await) }
+        async move { Ok::<_, !>(status.answer(request).await) }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -8,7 +8,7 @@ use howdah_core::mutex::lock;
 use howdah_core::secret::Secret;
 use rustls::ClientConfig;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 
 use super::alert::Alert;
 use super::check::RelaxedVerifier;
@@ -98,7 +98,7 @@ impl Identity {
 /// # Errors
 /// Fails if a file cannot be read or holds nothing usable. The message names the file.
 pub fn config(trust: &Trust, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crate::provider());
     let verifier = trust.verifier(&provider)?;
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use pkcs8::der::asn1::AnyRef;
-use pkcs8::der::{Decode as _, Encode as _, Tag, Tagged as _};
+use pkcs8::der::{Decode as _, Encode as _, Tag, TagNumber, Tagged as _};
 use rustls::Error;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
@@ -13,10 +13,10 @@ use rustls::sign::CertifiedKey;
 use super::expiry::fields;
 
 /// Tags and object identifiers from RFC 5280.
-const VERSION: u8 = 0xa0;
-const EXTENSIONS: u8 = 0xa3;
-const DNS_NAME: u8 = 0x82;
-const IP_ADDRESS: u8 = 0x87;
+const VERSION: Tag = context_specific(0, true);
+const EXTENSIONS: Tag = context_specific(3, true);
+const DNS_NAME: Tag = context_specific(2, false);
+const IP_ADDRESS: Tag = context_specific(7, false);
 const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
 const SUBJECT_ALT_NAME: [u8; 3] = [0x55, 0x1d, 0x11];
 
@@ -28,8 +28,14 @@ pub struct Rewritten {
     pub signed: Vec<u8>,
 }
 
-fn element(tag: impl Into<u8>, contents: &[u8]) -> Option<Vec<u8>> {
-    let tag = Tag::try_from(tag.into()).ok()?;
+const fn context_specific(number: u32, constructed: bool) -> Tag {
+    Tag::ContextSpecific {
+        constructed,
+        number: TagNumber(number),
+    }
+}
+
+fn element(tag: Tag, contents: &[u8]) -> Option<Vec<u8>> {
     AnyRef::new(tag, contents).ok()?.to_der().ok()
 }
 
@@ -38,8 +44,8 @@ fn joined(elements: &[AnyRef<'_>]) -> Option<Vec<u8>> {
     Some(each?.concat())
 }
 
-fn has_tag(element: &AnyRef<'_>, tag: u8) -> bool {
-    element.tag().octet() == tag
+fn has_tag(element: &AnyRef<'_>, tag: Tag) -> bool {
+    element.tag() == tag
 }
 
 /// The last field of an attribute or an extension, if it has this identifier.

@@ -14,3 +14,13 @@ pub mod self_signed;
 pub mod system;
 
 pub use pem::TlsError;
+
+/// The algorithms for TLS.
+#[must_use]
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the provider that does is a second, much larger C library that every user would compile"
+)]
+pub fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}

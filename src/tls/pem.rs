@@ -152,7 +152,7 @@ fn encrypted_key(text: &str) -> Option<Result<Vec<u8>, String>> {
 }
 
 fn decrypted(der: &[u8], password: &str) -> Result<PrivateKeyDer<'static>, String> {
-    let key = pkcs8::EncryptedPrivateKeyInfo::try_from(der)
+    let key = pkcs8::EncryptedPrivateKeyInfoRef::try_from(der)
         .map_err(|error| format!("the encrypted private key is damaged: {error}"))?;
     let plain = key.decrypt(password).map_err(|error| match error {
         // A wrong password shows as bad padding or, occasionally, as invalid ASN.1.

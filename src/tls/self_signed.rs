@@ -135,7 +135,6 @@ impl ClientCertVerifier for SelfSigned<dyn ClientCertVerifier> {
 mod tests {
     use std::time::Duration;
 
-    use rustls::crypto::ring;
     use rustls::pki_types::ServerName;
     use rustls::server::WebPkiClientVerifier;
 
@@ -165,8 +164,7 @@ mod tests {
     #[test]
     fn a_server_may_show_its_authoritys_certificate_for_its_name_and_time() {
         let (own, strangers) = (made(), made());
-        let verifier =
-            server_verifier(authorities(&own), Arc::new(ring::default_provider())).unwrap();
+        let verifier = server_verifier(authorities(&own), Arc::new(crate::provider())).unwrap();
         let check = |certificate: &CertificateDer<'_>, name: &'static str, now: UnixTime| {
             let name = ServerName::try_from(name).unwrap();
             verifier.verify_server_cert(certificate, &[], &name, &[], now)
@@ -193,7 +191,7 @@ mod tests {
         let authorities = Arc::new(authorities(&own));
         let chain = WebPkiClientVerifier::builder_with_provider(
             Arc::clone(&authorities),
-            Arc::new(ring::default_provider()),
+            Arc::new(crate::provider()),
         );
         let verifier = SelfSigned::new(authorities, chain.build().unwrap());
         assert!(verifier.client_auth_mandatory());

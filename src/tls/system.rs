@@ -68,7 +68,6 @@ impl Rule for SystemAuthorities {
 mod tests {
     use super::*;
     use crate::check::RelaxedVerifier;
-    use rustls::crypto::ring;
     use rustls::pki_types::{ServerName, UnixTime};
 
     fn trusting(authorities: &Arc<SystemAuthorities>) -> Arc<RelaxedVerifier> {
@@ -85,7 +84,7 @@ mod tests {
 
     #[test]
     fn nothing_is_read_before_a_server_shows_a_certificate() {
-        let authorities = Arc::new(SystemAuthorities::new(Arc::new(ring::default_provider())));
+        let authorities = Arc::new(SystemAuthorities::new(Arc::new(crate::provider())));
         assert!(!trusting(&authorities).supported_verify_schemes().is_empty());
         assert!(authorities.read.get().is_none());
         checks(&authorities);
@@ -95,7 +94,7 @@ mod tests {
     #[test]
     fn without_any_authority_no_server_is_believed_and_the_reason_says_what_to_do() {
         let authorities = Arc::new(SystemAuthorities::of(
-            Arc::new(ring::default_provider()),
+            Arc::new(crate::provider()),
             &["/nowhere/ca.crt"],
         ));
         let refused = checks(&authorities).to_string();

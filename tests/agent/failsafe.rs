@@ -52,8 +52,8 @@ fn leads_alone(cluster: &Cluster, leader: usize, recorder: &Recorder, time: Dura
     let began = clock::now();
     while clock::now().since(began) < time {
         recorder.written_after(clock::now(), TTL);
-        for at in 0..cluster.nodes.len() {
-            assert_eq!(cluster.nodes[at].is_primary(), at == leader, "member {at}");
+        for (at, node) in cluster.nodes.iter().enumerate() {
+            assert_eq!(node.is_primary(), at == leader, "member {at}");
         }
     }
 }

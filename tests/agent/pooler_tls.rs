@@ -36,7 +36,10 @@ fn issue(dir: &Path) -> TlsConnector {
     }
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = ClientConfig::builder_with_provider(Arc::new(howdah_tls::provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
     TlsConnector::from(Arc::new(config.with_no_client_auth()))
 }
 

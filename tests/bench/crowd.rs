@@ -89,7 +89,7 @@ fn identity() -> (String, String, TlsConnector) {
     let made = rcgen::generate_simple_self_signed(vec!["node".to_owned()]).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(howdah_tls::provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

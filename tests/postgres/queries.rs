@@ -60,7 +60,7 @@ async fn data_tell_who_their_superusers_are() {
             let (name, password) = line.split_once('|').unwrap();
             (
                 name.to_owned(),
-                Some(password.into()).filter(|_| !password.is_empty()),
+                (!password.is_empty()).then(|| password.into()),
             )
         });
         Superusers::new(rows.collect())

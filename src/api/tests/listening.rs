@@ -73,13 +73,13 @@ async fn tls_with_client_certificates_and_reload() {
         let key = path(&format!("{prefix}.key"));
         let pem = std::fs::read_to_string(&key).unwrap();
         let info = rcgen::KeyPair::from_pem(&pem).unwrap().serialize_der();
-        let encrypted = pkcs8::PrivateKeyInfo::try_from(info.as_slice())
+        let encrypted = pkcs8::PrivateKeyInfoRef::try_from(info.as_slice())
             .unwrap()
             .encrypt_with_params(
-                pkcs8::pkcs5::pbes2::Parameters::pbkdf2_sha256_aes256cbc(
+                pkcs8::pkcs5::pbes2::Parameters::generate_pbkdf2_sha256_aes256cbc(
                     1000,
                     b"saltsalt",
-                    &[7; 16],
+                    [7; 16],
                 )
                 .unwrap(),
                 password,

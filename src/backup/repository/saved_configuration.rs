@@ -16,7 +16,7 @@ const MAX_ANNOTATION_BYTES: usize = 16 << 10;
 const FILE_PREFIX: &str = "file.";
 
 fn hash(text: &str) -> String {
-    format!("{:x}", Sha256::digest(text))
+    hex::encode(Sha256::digest(text))
 }
 
 /// Each version has its own name, so that the annotation names a whole file at every moment.

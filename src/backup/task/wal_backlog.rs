@@ -2,7 +2,6 @@
 //! none of the later ones.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use howdah_postgres::wal::spool::Spool;
@@ -19,10 +18,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STUCK_THRESHOLD: Duration = Duration::from_secs(4);
 
 /// Pushes every stuck WAL file to the repositories that accept it, until the future is dropped.
-pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
+pub(super) async fn push(address: &Address, settings: &Settings) -> ! {
     // pgBackRest's background process offers the later files itself, and takes no lock on them.
     if pgbackrest::given("archive-async").is_some_and(|it| it == "y") {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let mut seen = BTreeMap::new();
     let mut offered = BTreeSet::new();

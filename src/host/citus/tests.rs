@@ -3,7 +3,7 @@
 use howdah_core::cluster::wire::{self, Entry};
 use howdah_core::types::Revision;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 

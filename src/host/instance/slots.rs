@@ -320,8 +320,7 @@ impl Host {
         let mut desired = slots::desired(&inputs);
         slots::add_permanent_physical(&mut desired, &inputs, &self.physical_slots());
         if inputs.use_slots && !inputs.nofailover && version.at_least(11) {
-            let position =
-                Some(cluster.status.optime).filter(|_| slots::is_comparable(mine, leaders));
+            let position = slots::is_comparable(mine, leaders).then_some(cluster.status.optime);
             let slot = leader_member
                 .map(cluster::Member::slot_name)
                 .filter(|slot| *slot != own_slot);
@@ -333,7 +332,7 @@ impl Host {
             usable.any(|it| it.name == **name) && !self.slots.broken.contains(*name)
         };
         let lacking = configured.keys().filter(|it| !has_copy(it)).count();
-        self.slots.lacking = Some(lacking).filter(|_| !configured.is_empty());
+        self.slots.lacking = (!configured.is_empty()).then_some(lacking);
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
         let may_be_permanent = inputs.use_slots && version.at_least(11);
         let mut problems = slot_problems(&desired, &taken, &configured, version);

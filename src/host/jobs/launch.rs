@@ -374,7 +374,7 @@ impl JobContext {
     }
 
     /// Keeps a hung archive from holding up the start of a standby that can stream from a member.
-    async fn pass_hung_archive(&self, of: &Upstream) -> std::convert::Infallible {
+    async fn pass_hung_archive(&self, of: &Upstream) -> ! {
         // A restored backup needs the archive, however slow that is. A clone or a rewind has brought its WAL.
         let needs_archive = directory::lacks_first_wal(&self.settings().data_dir);
         while self.plan.backup.is_some() && !needs_archive && matches!(of, Upstream::Member { .. })

@@ -3,7 +3,6 @@
 //! The measurement runs on the connection that requests to the member use, and so also keeps that connection open and notices when it has broken.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -105,11 +104,7 @@ impl Rangefinder {
     }
 }
 
-async fn keep_measuring(
-    client: &dyn Peers,
-    member: &Address,
-    round_trips: &RoundTrips,
-) -> Infallible {
+async fn keep_measuring(client: &dyn Peers, member: &Address, round_trips: &RoundTrips) -> ! {
     let ping = async || {
         let sent = clock::now();
         let has_answered = client.ping(member, PING_TIMEOUT).await;

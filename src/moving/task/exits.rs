@@ -98,7 +98,7 @@ impl Mover {
             "this cluster did not open within {} s{cause}",
             limit.as_secs()
         );
-        run.record.remark = Some(why.clone()).filter(|_| run.record.route == Route::Physical);
+        run.record.remark = (run.record.route == Route::Physical).then(|| why.clone());
         run.sides.clear();
         self.take(run, retreat(run.record.route))
             .await
@@ -211,7 +211,7 @@ impl Mover {
             }
             let doubtful = sequences::raise(
                 &local,
-                Some(&mut owners).filter(|_| record.route == Route::Logical),
+                (record.route == Route::Logical).then_some(&mut owners),
             )
             .await?;
             if !doubtful.is_empty() && record.route == Route::Logical && !is_drained {

@@ -1,6 +1,5 @@
 //! Keeps the source's changes coming, and the WAL that the source holds for them within its limit.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -82,7 +81,7 @@ impl Progress {
 
 impl Mover {
     /// Like [`Mover::follow`], with the work that may take long beside it.
-    pub(super) async fn follow_and_rehearse(&self, record: &Move) -> anyhow::Result<Infallible> {
+    pub(super) async fn follow_and_rehearse(&self, record: &Move) -> anyhow::Result<!> {
         let beside = async {
             drop(
                 self.report
@@ -139,7 +138,7 @@ impl Mover {
     }
 
     /// Runs until something fails.
-    pub(super) async fn follow(&self, record: &Move) -> anyhow::Result<Infallible> {
+    pub(super) async fn follow(&self, record: &Move) -> anyhow::Result<!> {
         let (source, settings) = (self.source()?, self.context.settings());
         let limit = self
             .config
@@ -208,7 +207,7 @@ impl Mover {
                     tracing::warn!("move: {stall}");
                 }
                 update_report(&self.report, |report| {
-                    report.lag = Some(end.ahead_of(applied)).filter(|_| applied != Lsn::ZERO);
+                    report.lag = (applied != Lsn::ZERO).then(|| end.ahead_of(applied));
                     report.problem.take_if(|_| is_receiving || stall.is_some());
                     (report.held, report.measured_at) = (Some(held), Some(clock::now()));
                     (report.stall, report.confirms_commits) = (stall, confirms_commits);

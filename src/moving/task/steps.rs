@@ -1,6 +1,5 @@
 //! Carries out the steps of a plan.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -37,7 +36,7 @@ impl Mover {
     }
 
     /// Keeps ending the sessions on the copy that hold the move up.
-    pub(super) async fn clear_the_way(&self) -> Infallible {
+    pub(super) async fn clear_the_way(&self) -> ! {
         loop {
             tokio::time::sleep(EVICTION_INTERVAL).await;
             let settings = self.context.settings();

@@ -19,7 +19,7 @@ use howdah_tls::self_signed::server_verifier;
 use rustls::ClientConfig;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateRevocationListDer, ServerName};
 use rustls::sign::SingleCertAndKey;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -135,7 +135,7 @@ impl Connector {
     /// Prepares TLS to `host` as the credentials ask for.
     pub(crate) fn new(credentials: &Credentials, host: &str) -> Result<Connector, TlsError> {
         let mode = SslMode::of(credentials)?;
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(howdah_tls::provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(library)?
@@ -298,7 +298,7 @@ mod tests {
             (SslMode::VerifyFull, "pg-b", false),
             (SslMode::VerifyCa, "pg-b", true),
         ] {
-            let provider = Arc::new(ring::default_provider());
+            let provider = Arc::new(howdah_tls::provider());
             let verifier = verifier(&credentials, mode, &provider).unwrap();
             let host = ServerName::try_from(name).unwrap();
             let verification =

@@ -4,7 +4,6 @@
 //! `max_standby_archive_delay` allow (PostgreSQL documentation, "Handling Query Conflicts"), and a promotion waits for replay. Lowering these limits
 //! affects only later conflicts, so a wait that has begun can be cut short only by ending the session.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use howdah_core::types::PgVersion;
@@ -30,13 +29,9 @@ pub fn forbid_delay(parameters: &mut Parameters) {
 
 /// Keeps ending the sessions that replay waits for, until the future is dropped. Does nothing before PostgreSQL 10, which does not report what replay
 /// waits for.
-pub async fn end_blockers(
-    settings: &Settings,
-    version: PgVersion,
-    postmaster: &Postmaster,
-) -> Infallible {
+pub async fn end_blockers(settings: &Settings, version: PgVersion, postmaster: &Postmaster) -> ! {
     if !version.at_least(10) {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let (mut session, mut pause) = (None, POLL_INTERVAL);
     loop {

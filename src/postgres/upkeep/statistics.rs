@@ -3,7 +3,6 @@
 //! PostgreSQL does not replicate the counters by which autovacuum picks its tables, so a new primary takes every table for clean. ANALYZE estimates
 //! the dead rows again. The server's own statistics show which tables still need it, so work that was interrupted goes on where it stopped.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::Settings;
@@ -96,7 +95,7 @@ async fn recount_in(
 }
 
 /// Cancels the statement of this backend whenever a session waits for it, as PostgreSQL does with autovacuum.
-async fn give_way(observer: &Session, pid: i32) -> Infallible {
+async fn give_way(observer: &Session, pid: i32) -> ! {
     loop {
         tokio::time::sleep(BLOCKING_POLL_INTERVAL).await;
         if let Err(error) = observer.query(CANCEL_IF_BLOCKING_SQL, &[&pid]).await {

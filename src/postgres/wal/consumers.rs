@@ -3,7 +3,6 @@
 //! PostgreSQL ends a logical WAL sender only when its consumer has confirmed everything it was sent, and writes no shutdown checkpoint before that. A
 //! consumer that never confirms its last record (Debezium with an older driver) blocks the shutdown for ever.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -64,7 +63,7 @@ impl Consumers {
 
     /// Disconnects the consumers of a stopping server that have not left in time, then waits until the future is dropped. Call this once no client
     /// can write any more.
-    pub async fn end(&self) -> Infallible {
+    pub async fn end(&self) -> ! {
         tokio::time::sleep(self.time_limit).await;
         for sender in self.senders.iter().filter(|it| it.process.is_alive()) {
             tracing::warn!(

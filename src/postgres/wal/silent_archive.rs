@@ -4,7 +4,6 @@
 //! It waits for each as long as the `restore_command` takes (`RestoreArchivedFile` in `xlogarchive.c`). A file that the command does not supply
 //! counts as absent.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use howdah_core::types::Moment;
@@ -27,7 +26,7 @@ const FILES_OF_A_STANDBY: usize = 16;
 
 /// Terminates restore commands that wait too long for the archive, until the future is dropped. `is_ours` recognises, by its command line, the
 /// process that may be sent SIGTERM. The shell around that process must turn the signal into an ordinary failure, or the server exits too.
-pub async fn give_up(postmaster: &Postmaster, is_ours: fn(&str) -> bool) -> Infallible {
+pub async fn give_up(postmaster: &Postmaster, is_ours: fn(&str) -> bool) -> ! {
     let mut time_limit = FILE_TIMEOUT;
     while let Some(fetch) = slow_fetch(postmaster, is_ours, time_limit, || false).await {
         tracing::warn!("the WAL archive does not answer; the promotion continues without it");

@@ -17,7 +17,7 @@ use howdah_member::dcs::{DcsError, Identity};
 use howdah_support::clock;
 use howdah_tls::client::Tls;
 use hyper::Method;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 use serde_json::Value;
 use tokio::sync::watch;

@@ -15,7 +15,7 @@ use howdah_member::dcs::{DcsError, Timings};
 use howdah_support::clock;
 use howdah_support::http::Lines;
 use hyper::Method;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 use tokio::sync::watch;
 

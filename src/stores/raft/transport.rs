@@ -26,7 +26,7 @@ use std::io;
 
 use howdah_core::member_state::LogHistory;
 use howdah_core::secret::Secret;
-use rand::RngCore as _;
+use rand::Rng as _;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 

@@ -407,7 +407,7 @@ impl Inventory {
     #[must_use]
     pub fn failure(&self) -> Option<(u32, String)> {
         let first = self.repositories.first()?;
-        Some((first.number, first.trouble.clone()?)).filter(|_| self.usable().next().is_none())
+        (self.usable().next().is_none()).then_some((first.number, first.trouble.clone()?))
     }
 
     /// [`Repository::present`] of all repositories.

@@ -4,7 +4,6 @@
 //!
 //! This module only listens. The core decides what silence means (`ha::election::takeover`).
 
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -238,7 +237,7 @@ async fn hear(
     round_trips: &RoundTrips,
     leader: &MonitoredLeader,
     findings: &Findings,
-) -> Infallible {
+) -> ! {
     let new_line = || client.connection(&leader.member, Some(HEARTBEAT_INTERVAL));
     let mut line = new_line();
     let silence = &findings.silence;

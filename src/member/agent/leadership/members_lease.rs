@@ -210,11 +210,7 @@ async fn run(
 }
 
 /// Asks every member at each interval, without waiting for the slow ones.
-async fn renew_periodically(
-    client: &dyn Peers,
-    requests: &Requests,
-    shared: &Shared,
-) -> std::convert::Infallible {
+async fn renew_periodically(client: &dyn Peers, requests: &Requests, shared: &Shared) -> ! {
     let ask = |member| ask(client, member, requests, shared);
     let mut ticks = tokio::time::interval(members_interval(requests.timeout));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -1,7 +1,6 @@
 //! Finds out beside the loop whether this leader serves ([`howdah_core::leader_failure`]). The loop cannot, because it waits for the same disk and server.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -125,7 +124,7 @@ async fn judge(
     limit: Duration,
     published: &OwnFailureReport,
     trial_until: &Cell<Option<Moment>>,
-) -> Infallible {
+) -> ! {
     let mut idle = clock::beats_every(IDLE_INTERVAL);
     let (mut ailing_since, mut unwritable_since, mut looked) = (None, None, clock::now());
     loop {

@@ -4,7 +4,6 @@
 //! is worse off for it. A dead host asks for nothing.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -23,12 +22,12 @@ const CHANGE_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Node {
     /// Asks for another leader while this node is cut off from one that others follow.
-    pub(super) async fn ask_for_reachable_leader(&self, raft: &Raft<TypeConfig>) -> Infallible {
+    pub(super) async fn ask_for_reachable_leader(&self, raft: &Raft<TypeConfig>) -> ! {
         let (mut metrics, mut was_cut_off) = (raft.server_metrics(), false);
         loop {
             let following = metrics.wait_for(|it| it.state != openraft::ServerState::Leader);
             if following.await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             sleep_until(clock::beat(CHECK_INTERVAL)).await;
             // A node whose disk hangs hears no leader either.

@@ -7,6 +7,8 @@
 //! Raft also sends a node one request at a time, and follows each commit with a heartbeat. The next entry would wait a round trip for that answer,
 //! so a heartbeat gives way to it.
 
+#![expect(clippy::result_large_err, reason = "openraft chooses the errors")]
+
 use std::future::Future;
 use std::io;
 use std::pin::Pin;

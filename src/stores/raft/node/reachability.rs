@@ -4,7 +4,6 @@
 //! voters cannot reach it either. To Raft that is a lost connection, so the usual timeouts and the usual election follow.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -30,13 +29,13 @@ pub(super) struct Reachability {
 }
 
 impl Node {
-    pub(super) async fn check_reachability(&self, raft: &Raft<TypeConfig>) -> Infallible {
+    pub(super) async fn check_reachability(&self, raft: &Raft<TypeConfig>) -> ! {
         let mut metrics = raft.server_metrics();
         loop {
             let following = metrics
                 .wait_for(|it| it.state == ServerState::Follower && it.current_leader.is_some());
             let Ok(Some(leader)) = following.await.map(|it| it.current_leader) else {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             };
             let is_lost = self.status_of(raft, leader).await.is_none()
                 && (self.hears_leader(raft) || self.is_shunned(leader));

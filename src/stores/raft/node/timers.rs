@@ -5,7 +5,6 @@
 //! of the voters has said that it hears no leader either (Ongaro, "Consensus: Bridging Theory and Practice", section 9.6).
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Node {
     /// Sends heartbeats while this node leads others.
-    pub(super) async fn send_heartbeats(&self, raft: &Raft<TypeConfig>) -> Infallible {
+    pub(super) async fn send_heartbeats(&self, raft: &Raft<TypeConfig>) -> ! {
         let mut metrics = raft.server_metrics();
         let mut beats = clock::beats_every(self.settings().heartbeat());
         loop {
@@ -34,7 +33,7 @@ impl Node {
                 it.state == ServerState::Leader && it.membership_config.nodes().count() > 1
             });
             if leading.await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             if !self.is_quiet.load(Ordering::SeqCst) {
                 let _ = raft.trigger().heartbeat().await;
@@ -44,14 +43,14 @@ impl Node {
     }
 
     /// Stands for election whenever no leader has been heard for too long.
-    pub(super) async fn stand_when_due(&self, raft: &Raft<TypeConfig>) -> Infallible {
+    pub(super) async fn stand_when_due(&self, raft: &Raft<TypeConfig>) -> ! {
         let mut metrics = raft.server_metrics();
         // The node first listens for an existing leader.
         let (mut asked, mut round_trip) = ((self.clock)(), Duration::ZERO);
         loop {
             let following = metrics.wait_for(|it| it.state != ServerState::Leader);
             if following.await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             let limit = self.time_limit();
             let mut pause = rand::random_range(limit.min..=limit.max) + round_trip * 2;
@@ -63,7 +62,7 @@ impl Node {
                 let vote = raft
                     .with_raft_state(|it| (it.vote_last_modified(), it.vote_ref().is_committed()));
                 let Ok((heard, has_leader)) = vote.await else {
-                    return std::future::pending().await;
+                    std::future::pending::<!>().await;
                 };
                 // The voters grant nothing while the last leader's lease lasts.
                 let lease = if has_leader {
@@ -112,13 +111,13 @@ impl Node {
     }
 
     /// Keeps a follower's connections to the other voters open.
-    pub(super) async fn keep_connections(&self, raft: &Raft<TypeConfig>) -> Infallible {
+    pub(super) async fn keep_connections(&self, raft: &Raft<TypeConfig>) -> ! {
         let mut metrics = raft.server_metrics();
         loop {
             let following = metrics
                 .wait_for(|it| it.state == ServerState::Follower && it.current_leader.is_some());
             if following.await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             self.canvass(raft).await;
             let _ =

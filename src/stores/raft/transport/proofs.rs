@@ -2,7 +2,7 @@
 
 use std::io;
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit as _, Mac};
 use howdah_core::secret::Secret;
 use sha2::Sha256;
 

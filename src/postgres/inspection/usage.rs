@@ -233,14 +233,14 @@ pub fn volume(name: String, directory: &Path) -> io::Result<Volume> {
 }
 
 /// The size of all databases, in every tablespace. It takes as long as there are files.
-#[must_use]
-pub fn data_size(data_dir: &Path) -> u64 {
-    let tablespaces = fs::read_dir(data_dir.join("pg_tblspc"));
-    let tablespaces = tablespaces.into_iter().flatten().flatten();
+pub fn data_size(data_dir: &Path) -> io::Result<u64> {
+    let tablespaces = fs::read_dir(data_dir.join("pg_tblspc"))?.flatten();
     let places = ["base", "global"].map(|it| data_dir.join(it)).into_iter();
     (places.chain(tablespaces.map(|it| it.path())))
-        .filter_map(|it| it.canonicalize().ok())
-        .map(|it| crate::directory::size(&it))
+        .map(|it| {
+            let place = it.canonicalize()?;
+            fs::read_dir(&place).map(|_| crate::directory::size(&place))
+        })
         .sum()
 }
 

@@ -29,9 +29,9 @@ impl DataSize {
             let last = Arc::clone(&self.last);
             self.worker.begin(move || {
                 let began = clock::now();
-                let bytes = usage::data_size(&data_dir);
+                let bytes = usage::data_size(&data_dir).ok();
                 let pause = clock::now().since(began) * PAUSE_FACTOR;
-                *lock(&last) = Some((bytes, clock::now() + pause.min(MAX_PAUSE)));
+                *lock(&last) = bytes.map(|it| (it, clock::now() + pause.min(MAX_PAUSE)));
             });
         }
         known.map(|(bytes, _)| bytes)

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::extract::{RawQuery, State};
 use axum::http::{Method, Response};
 use futures_util::future::join_all;
-use howdah_config::{HostPort, value};
+use howdah_config::HostPort;
 use howdah_core::cluster::Cluster;
 use howdah_core::mutex::lock;
 use howdah_core::types::{Moment, PgState};
@@ -83,15 +83,13 @@ impl Api {
         let forgotten = silent_voters(&voters, &members, &known);
         members.extend(forgotten.into_iter().map(absent));
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        let strict = view.configuration.as_ref();
-        let strict = strict.and_then(|it| value::parse_bool(it.get("synchronous_mode_strict")?));
         let findings = Findings {
             teller: view.name.as_str(),
             members: &members,
             voters: &Vec::from_iter(voters.iter().map(|it| it.answers)),
             knows_members: cluster.is_some() || !known.is_empty(),
             is_listed: !view.listed.is_empty(),
-            needs_standby: view.is_synchronous() && strict.unwrap_or(view.listed.len() >= 3),
+            needs_standby: view.settings.needs_standby,
             is_standby_cluster: view.settings.standby_cluster,
         };
         Overview {

@@ -247,6 +247,8 @@ pub struct ViewSettings {
     pub standby_cluster: bool,
     /// Synchronous mode in force (inactive in a standby cluster).
     pub synchronous_mode: SynchronousMode,
+    /// Commits would wait if every standby were away.
+    pub needs_standby: bool,
     /// `failsafe_mode` is on.
     pub failsafe_mode: bool,
     /// `/primary` requires a writable PostgreSQL, not only the lease (`restapi.primary_when`).
@@ -269,6 +271,7 @@ impl Default for ViewSettings {
             pause: false,
             standby_cluster: false,
             synchronous_mode: SynchronousMode::Off,
+            needs_standby: false,
             failsafe_mode: false,
             primary_when_writable: false,
             maximum_lag_on_failover: 1_048_576,

@@ -21,8 +21,7 @@ use howdah_postgres::inspection::activity::{Activity, Backend, LockWait};
 use howdah_support::clock;
 use howdah_view::listed::Listed;
 use howdah_view::node::{
-    Command, NodeView, PgTimestamp, PostgresStatus, RestartOutcome, Snapshot, SynchronousMode,
-    ViewSender, Xlog,
+    Command, NodeView, PgTimestamp, PostgresStatus, RestartOutcome, Snapshot, ViewSender, Xlog,
 };
 use howdah_view::readings::{ActivityRequests, Readings, Room, Sample, Usage, Volume};
 use serde_json::{Value, json};
@@ -238,7 +237,7 @@ impl Node {
             view.send_modify(|view| {
                 let view = Arc::make_mut(view);
                 view.listed = listed.clone();
-                view.settings.synchronous_mode = SynchronousMode::Quorum;
+                view.settings.needs_standby = true;
             });
         }
         node.put("config", &json!({"ttl": 30}));

@@ -299,6 +299,17 @@ impl HaSettings {
             self.primary_start_timeout
         }
     }
+
+    /// Whether these settings ask commits to wait while every standby is away. Tags can still release the primary (`sync::second_copy`).
+    #[must_use]
+    pub fn needs_standby(&self) -> bool {
+        match self.synchronous {
+            Synchronous::Off => false,
+            Synchronous::Priority { strict, .. } | Synchronous::Quorum { strict, .. } => {
+                strict || self.standby_hosts.len() >= 2
+            }
+        }
+    }
 }
 
 /// Synchronous mode as configured.

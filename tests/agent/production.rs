@@ -96,6 +96,7 @@ fn slow_statements_and_lock_waits_can_be_found_whatever_is_declared() {
         ("PATRONI_ROUTER_LISTEN", "off"),
         ("PATRONI_ROUTER_REPLICA_LISTEN", "off"),
         ("PATRONI_POOLER_LISTEN", "off"),
+        ("PATRONI_EXTENSIONS", "pg_cron"),
         ("PATRONI_ROLES", "{shop: {password: shop}}"),
         ("PATRONI_DATABASES", "{shop: {owner: shop}}"),
     ];

@@ -369,7 +369,7 @@ impl SectionReader<'_> {
         self.warnings.extend(
             complaints.map(|text| format!("a name in postgresql.extensions is ignored: {text}")),
         );
-        let by_default = (is_production && given.is_none()).then_some("pg_stat_statements");
+        let by_default = is_production.then_some("pg_stat_statements");
         let libraries = named.iter().filter_map(|it| it.library).chain(by_default);
         Extensions {
             libraries: libraries.collect(),

@@ -117,7 +117,7 @@ pub async fn query(session: &Session) -> Result<Activity, SqlError> {
     match statements(session).await {
         Ok(Some(found)) => activity.statements = found,
         Ok(None) => {
-            let remedy = "add pg_stat_statements to PATRONI_EXTENSIONS, restart, and run CREATE EXTENSION pg_stat_statements in the database postgres";
+            let remedy = "outside the production mode, add pg_stat_statements to PATRONI_EXTENSIONS, restart, and run CREATE EXTENSION pg_stat_statements in the database postgres";
             activity.statements_problem = Some(remedy.to_owned());
         }
         Err(error) => activity.statements_problem = Some(error.to_string()),

@@ -244,7 +244,7 @@ ended() {
 
 # program_of TIER: prints the path of the tier's test binary.
 program_of() {
-    grep -oE "[^\"]*/deps/$1-[0-9a-f]+" "$logs/binaries.json"
+    grep -oE "[^\"]*/out/$1-[0-9a-f]+" "$logs/binaries.json"
 }
 
 # tests_of TIER THREADS [OPTION…]: runs the selected tests of a tier, each in its own process and with the time limit in .config/nextest.toml.
@@ -296,7 +296,7 @@ archive() {
     for major in 17 18; do
         docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
             --cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --tmpfs /tmp:exec \
-            -v "${program%/deps/*}:${program%/deps/*}:ro" -e HOWDAH_ARCHIVE_UPGRADES=1 -e HOWDAH_ARCHIVE_SEED -e HOWDAH_ARCHIVE_SEEDS \
+            -v "${program%/build/*}:${program%/build/*}:ro" -e HOWDAH_ARCHIVE_UPGRADES=1 -e HOWDAH_ARCHIVE_SEED -e HOWDAH_ARCHIVE_SEEDS \
             -e HOWDAH_ARCHIVE_EVERYTHING --entrypoint "$program" "howdah-test:pg$major-upgrade" --nocapture whatever_is_offered || failed=1
     done
     return $failed

@@ -28,8 +28,11 @@ fn repository() -> &'static Path {
         .unwrap()
 }
 
-/// The `howdah` that cargo built for the running test, which is in `deps/` beside it.
+/// The `howdah` that cargo built for the running test, which is in a folder above it.
 fn program() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    test.parent().unwrap().with_file_name("howdah")
+    let mut places = test.ancestors().map(|it| it.join("howdah"));
+    places
+        .find(|it| it.is_file())
+        .expect("cargo has built howdah")
 }

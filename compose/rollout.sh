@@ -8,8 +8,12 @@ compose() {
     if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi
 }
 
+# stop REASON [REMEDY]
 stop() {
-    echo "rollout.sh: stopped, because $1" >&2
+    echo "rollout.sh: stopped, because $1." >&2
+    [ -n "${2:-}" ] || set -- "$1" "patronictl explain and 'docker compose logs SERVICE' say more. Once the cause is mended, bring that member up alone with
+'docker compose up -d --no-deps SERVICE', and run this again."
+    echo "$2" >&2
     exit 1
 }
 
@@ -33,6 +37,10 @@ objection() {
         witness=$container
     done
     [ -n "$witness" ] || return 0
+    if docker exec "$witness" patronictl list 2>/dev/null | grep -qx ' Maintenance mode: on'; then
+        echo "the cluster is paused, so a new container would not start PostgreSQL before patronictl resume"
+        return
+    fi
     if ! voters=$(docker exec "$witness" patronictl voters --format tsv 2>&1); then
         case $voters in *'only the embedded store has voters'*) ;; *) echo "the voters are unknown: $voters" ;; esac
         return
@@ -49,7 +57,7 @@ await() {
     end=$(($(date +%s) + $1))
     shift
     while why=$(objection "$@") && [ -n "$why" ]; do
-        [ "$(date +%s)" -lt "$end" ] || stop "$why. See what patronictl list and patronictl explain say, and run it again."
+        [ "$(date +%s)" -lt "$end" ] || stop "$why"
         sleep 1
     done
 }
@@ -61,7 +69,7 @@ for service in $services; do
     first=$(echo "$containers" | head -n 1)
     # A router and a witness have no such path.
     if [ -n "$first" ] && answers "$first" patroni; then
-        [ "$containers" = "$first" ] || stop "the service $service has several containers, which Compose would replace together. Give each member a service."
+        [ "$containers" = "$first" ] || stop "the service $service has several containers, which Compose would replace together" "Give each member a service."
         members="$members $service" found=$((found + 1))
         # shellcheck disable=SC2016  # the container's shell expands the variable
         hosts=$(docker exec "$first" sh -c 'echo "${PATRONI_MEMBERS:-}"' | tr , ' ' | wc -w)
@@ -70,9 +78,9 @@ for service in $services; do
         others="$others $service"
     fi
 done
-[ "$found" -gt 0 ] || stop "no member of Howdah runs in this project. Start it with docker compose up -d."
+[ "$found" -gt 0 ] || stop "no member of Howdah runs in this project" "Start it with docker compose up -d."
 [ "$found" -ge "$listed" ] ||
-    stop "only $found of the $((listed)) members in PATRONI_MEMBERS run in this project:$members. Start the others with docker compose start."
+    stop "only $found of the $((listed)) members in PATRONI_MEMBERS run in this project:$members"
 
 left=$members
 while [ -n "$left" ]; do

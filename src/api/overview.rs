@@ -91,6 +91,7 @@ impl Api {
             is_listed: !view.listed.is_empty(),
             needs_standby: view.settings.needs_standby,
             is_standby_cluster: view.settings.standby_cluster,
+            is_paused: view.settings.pause,
         };
         Overview {
             scope: view.scope.clone(),

@@ -74,8 +74,11 @@ impl Session<'_> {
                 }
                 (Err(failure), _) => return Err(failure),
             };
-            self.screen
-                .text(&if live { in_place(&text) } else { text })?;
+            self.screen.text(&if live {
+                in_place(&self.screen.top_of(&text))
+            } else {
+                text
+            })?;
             match pause {
                 None => return Ok(()),
                 Some(pause) => tokio::time::sleep(pause).await,
@@ -111,7 +114,7 @@ fn choose<'a>(cluster: &'a Cluster, name: Option<&str>) -> Result<&'a Member, Fa
     let (found, problem) = match name {
         Some(name) => (
             cluster.members.values().find(|it| it.name.as_str() == name),
-            format!("{name} is not a member"),
+            format!("{name} is no running member"),
         ),
         None => (cluster.leader_member(), "nobody leads".to_owned()),
     };

@@ -3,6 +3,7 @@
 use std::io::{BufRead, Write};
 
 use howdah_support::printable::on_terminal;
+use unicode_width::UnicodeWidthStr as _;
 
 use super::{Failure, interrupt};
 
@@ -35,6 +36,20 @@ impl Screen {
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
         size.filter(|it| self.is_terminal && it.ws_col > 0)
             .map_or(160, |it| it.ws_col.into())
+    }
+
+    /// As many of the first lines as the terminal shows without scrolling.
+    pub(super) fn top_of(&self, text: &str) -> String {
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
+        let Some(size) = size.filter(|it| self.is_terminal && it.ws_row > 0) else {
+            return text.to_owned();
+        };
+        let mut rows = 0;
+        let fits = |line: &&str| {
+            rows += line.width().div_ceil(self.width()).max(1);
+            rows < size.ws_row.into()
+        };
+        Vec::from_iter(text.lines().take_while(fits)).join("\n")
     }
 
     /// Prints one line for users, with control characters escaped.

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{Method, Request, Response, StatusCode};
 use axum::response::IntoResponse;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use howdah_peers::Client;
 use howdah_view::page;
 use hyper::body::{Bytes, Incoming};
@@ -29,7 +29,9 @@ const MAX_CONNECTIONS: usize = 16;
 /// Time for a request to arrive.
 const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a member to answer. For an overview, it waits for the others.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(7);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Each member that is asked for an overview polls the whole cluster.
+const MAX_MEMBERS_ASKED: usize = 3;
 /// The pause before retrying when no member has answered, or when accepting a connection has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often an open page gets the router's new counters. This also detects a reader that has gone.
@@ -110,13 +112,15 @@ impl Status {
     /// Returns the answer of the first member that serves the path `what`.
     async fn pass_on(&self, what: &str) -> Response<Body> {
         let speakers = self.known.borrow().speakers.clone();
-        for url in speakers {
-            let call = self
-                .client
-                .call(Method::GET, &url, what, None, MEMBER_TIMEOUT);
-            if let Ok(answer) = call.await
-                && answer.status == 200
-            {
+        // They are asked together, because the stream of one that has frozen stays open for a while.
+        let ask = |url| {
+            self.client
+                .call(Method::GET, url, what, None, MEMBER_TIMEOUT)
+        };
+        let urls = speakers.iter().map(String::as_str).take(MAX_MEMBERS_ASKED);
+        let mut answers = stream::FuturesUnordered::from_iter(urls.map(ask));
+        while let Some(answer) = answers.next().await {
+            if let Some(answer) = answer.ok().filter(|it| it.status == 200) {
                 return ([(CONTENT_TYPE, "application/json")], answer.body).into_response();
             }
         }

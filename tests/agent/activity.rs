@@ -103,7 +103,7 @@ fn a_blocked_migration_is_explained_although_no_connection_is_left() {
     let client = named("report")["client"].as_str().unwrap();
     assert!(client.ends_with(" via n1"), "{client}");
     assert!(!client.starts_with(named("report")["address"].as_str().unwrap()));
-    assert_eq!(named("secret")["statement"], "CREATE ROLE ann …");
+    assert_eq!(named("secret")["statement"], "CREATE ROLE ann <hidden>");
     assert!(
         named("foreign")["statement"]
             .as_str()

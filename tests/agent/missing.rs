@@ -43,3 +43,18 @@ fn a_dead_member_is_named_after_the_store_has_forgotten_it_and_without_the_store
     cluster.nodes[dead].start();
     await_sentence(&cluster.nodes[last], &["All 3 members are up."]);
 }
+
+#[test]
+fn a_pause_is_named_when_it_keeps_a_standby_from_taking_over() {
+    let mut cluster = Cluster::start(3);
+    let leader = cluster.await_primary();
+    let other = cluster.others(leader)[0];
+    ctl(&cluster.nodes[other], &["pause", "--wait"]).unwrap();
+    let said = ctl(&cluster.nodes[other], &["list"]).unwrap();
+    assert!(said.ends_with("All 3 members are up.\n"), "{said}");
+    cluster.nodes[leader].kill();
+    await_sentence(
+        &cluster.nodes[other],
+        &["writes have stopped", "`patronictl resume`"],
+    );
+}

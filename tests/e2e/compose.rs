@@ -224,8 +224,14 @@ fn a_changed_file_takes_effect() {
     let refused = demo.run(&rollout).unwrap_err();
     assert!(refused.contains("only 2 of the 3 members"), "{refused}");
     assert_eq!(demo.compose("ps -q howdah1 howdah2").unwrap(), before);
+    assert!(refused.contains("up -d --no-deps SERVICE"), "{refused}");
     demo.compose("start howdah3").unwrap();
     demo.await_check(|said| said.is_ok());
+    demo.ctl("pause --wait").unwrap();
+    let refused = demo.run(&rollout).unwrap_err();
+    assert!(refused.contains("the cluster is paused"), "{refused}");
+    assert_eq!(demo.compose("ps -q howdah1 howdah2").unwrap(), before);
+    demo.ctl("resume --wait").unwrap();
 
     let leads = |it: &&str| {
         demo.compose(&format!("exec -T {it} howdah healthcheck leader"))

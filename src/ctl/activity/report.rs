@@ -5,6 +5,7 @@ use std::iter::once;
 
 use howdah_postgres::inspection::activity::{Activity, Backend, PREPARED};
 use howdah_postgres::sql::quote_literal;
+use howdah_postgres::upkeep::pooler;
 use howdah_support::printable::in_log;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
@@ -17,7 +18,9 @@ const MAX_ROWS: usize = 5;
 const MAX_TREE_ROWS: usize = 20;
 /// A name that is wider is cut off.
 const MAX_CELL_WIDTH: usize = 60;
-const MIN_STATEMENT_WIDTH: usize = 40;
+const MIN_STATEMENT_WIDTH: usize = 30;
+/// Every synchronous commit waits for a moment.
+const LONG_COMMIT_SECONDS: f64 = 2.0;
 const SESSION_HEADINGS: [&str; 7] = [
     "PID",
     "Role",
@@ -32,7 +35,16 @@ type Row = Vec<String>;
 
 pub(super) fn render(shown: &Shown, width: usize) -> String {
     let activity = &shown.activity;
-    let mut lines = locks(activity, &shown.member, width);
+    let is_unconfirmed = |it: &&Backend| it.wait_event.as_deref() == Some("SyncRep");
+    let unconfirmed = activity.sessions.iter().filter(is_unconfirmed);
+    let longest = unconfirmed
+        .filter_map(|it| it.transaction_seconds)
+        .reduce(f64::max);
+    let mut lines = Vec::from_iter(longest.filter(|it| *it >= LONG_COMMIT_SECONDS).map(|_| {
+        "Commits wait for a standby to confirm them. `patronictl list` says which is missing."
+            .to_owned()
+    }));
+    lines.extend(locks(activity, &shown.member, width));
     lines.extend(transactions(activity, width));
     lines.extend(connections(activity, &shown.member, width));
     lines.extend(statements(activity, width));
@@ -157,7 +169,10 @@ impl Tree<'_> {
 fn session_row(it: &Backend) -> Row {
     let state = match (&it.lock_wait, it.transaction_seconds) {
         (Some(wait), _) => format!("waits {} for {}", age(wait.seconds), wait.mode),
-        (None, Some(seconds)) => format!("{}, open {}", it.state, age(seconds)),
+        (None, Some(seconds)) => match &it.wait_event {
+            Some(event) => format!("waits for {event}, open {}", age(seconds)),
+            None => format!("{}, open {}", it.state, age(seconds)),
+        },
         (None, None) => it.state.clone(),
     };
     let address = it.address.map_or("local".to_owned(), |it| it.to_string());
@@ -173,10 +188,15 @@ fn session_row(it: &Backend) -> Row {
 }
 
 fn transactions(activity: &Activity, width: usize) -> Vec<String> {
+    let waits = activity
+        .sessions
+        .iter()
+        .filter_map(|it| it.lock_wait.as_ref());
+    let blockers = BTreeSet::from_iter(waits.flat_map(|it| &it.blocked_by));
     let open = activity
         .sessions
         .iter()
-        .filter(|it| it.is_client && it.lock_wait.is_none());
+        .filter(|it| it.is_client && it.lock_wait.is_none() && !blockers.contains(&it.pid));
     let open = open.filter_map(|it| Some((it.transaction_seconds?, session_row(it))));
     let prepared = activity.prepared.iter().map(|it| {
         let state = format!("prepared, open {}", age(it.seconds));
@@ -189,7 +209,7 @@ fn transactions(activity: &Activity, width: usize) -> Vec<String> {
     match rows.is_empty() {
         true => vec!["\nNo other transaction is open.".to_owned()],
         false => section(
-            "The oldest transactions that do not wait",
+            "The oldest other transactions",
             &SESSION_HEADINGS,
             &rows,
             width,
@@ -200,11 +220,14 @@ fn transactions(activity: &Activity, width: usize) -> Vec<String> {
 fn connections(activity: &Activity, member: &str, width: usize) -> Vec<String> {
     let clients = || activity.sessions.iter().filter(|it| it.is_client);
     let mut groups: BTreeMap<_, Vec<&Backend>> = BTreeMap::new();
+    let (none, own) = (String::new(), "Howdah's own".to_owned());
     for it in clients() {
-        groups
-            .entry((&it.role, &it.database, &it.application))
-            .or_default()
-            .push(it);
+        let is_own = it.role == pooler::ROLE || it.application.starts_with("Patroni");
+        let group = match is_own {
+            true => (&none, &none, &own),
+            false => (&it.role, &it.database, &it.application),
+        };
+        groups.entry(group).or_default().push(it);
     }
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(_, sessions)| std::cmp::Reverse(sessions.len()));
@@ -234,7 +257,7 @@ fn connections(activity: &Activity, member: &str, width: usize) -> Vec<String> {
         });
     let (used, limit) = (clients().count(), activity.connection_limit);
     let title = format!(
-        "{} has {used} of {limit} connections in use",
+        "{} has {used} connections, and admits ordinary users up to {limit}",
         in_log(member)
     );
     let headings = [
@@ -280,7 +303,7 @@ fn section(title: &str, headings: &[&str], rows: &[Row], width: usize) -> Vec<St
         .collect()
 }
 
-/// Columns without rules, so that the last one has the rest of the line. Each cell is shown as one line of plain text.
+/// Columns without rules, so that the last one has the rest of the line. Those that do not fit go on a further line. Each cell is shown as plain text.
 fn table(headings: &[&str], rows: &[Row], width: usize) -> Vec<String> {
     let plain = |cell: &String| {
         let words = Vec::from_iter(cell.split_ascii_whitespace());
@@ -297,18 +320,25 @@ fn table(headings: &[&str], rows: &[Row], width: usize) -> Vec<String> {
             .max()
     };
     let line = |row: &Row| {
-        let mut line = String::new();
+        let (mut lines, mut line) = (Vec::new(), String::new());
         for (at, cell) in row.iter().enumerate() {
-            let room = match at + 1 == headings.len() {
-                true => width
-                    .saturating_sub(line.width() + 2)
-                    .max(MIN_STATEMENT_WIDTH),
-                false => widest(at).unwrap_or(0).min(MAX_CELL_WIDTH),
+            let is_last = at + 1 == headings.len();
+            let most = if is_last {
+                MIN_STATEMENT_WIDTH
+            } else {
+                MAX_CELL_WIDTH
             };
+            let mut room = widest(at).unwrap_or(0).min(most);
+            if at > 0 && line.width() + 2 + room > width {
+                lines.push(std::mem::replace(&mut line, " ".repeat(6)));
+            }
+            if is_last {
+                room = room.max(width.saturating_sub(line.width() + 2));
+            }
             let cell = cut(cell, room);
             line += &format!("  {cell}{}", " ".repeat(room.saturating_sub(cell.width())));
         }
-        line.trim_end().to_owned()
+        Vec::from_iter(lines.iter().chain([&line]).map(|it| it.trim_end())).join("\n")
     };
     rows.iter().map(line).collect()
 }
@@ -357,6 +387,10 @@ mod tests {
     }
 
     fn screen(sessions: Vec<Backend>) -> String {
+        screen_of(160, sessions)
+    }
+
+    fn screen_of(width: usize, sessions: Vec<Backend>) -> String {
         let activity = Activity {
             sessions,
             prepared: vec![PreparedTransaction {
@@ -378,7 +412,7 @@ mod tests {
                 activity,
                 silent_routers,
             },
-            160,
+            width,
         )
     }
 
@@ -419,6 +453,32 @@ mod tests {
             "ROLLBACK PREPARED 'it''s';",
         ] {
             assert!(text.contains(part), "{part}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_narrow_screen_keeps_the_statement() {
+        let waiting = Backend {
+            application: "a migration of the shop".to_owned(),
+            client: Some("192.0.2.17:51712 via db2".to_owned()),
+            statement: "ALTER TABLE orders ADD note text".repeat(9),
+            ..session(2, &[1])
+        };
+        let text = screen_of(80, vec![session(1, &[]), waiting]);
+        assert!(text.lines().all(|it| it.width() <= 80), "{text}");
+        assert!(text.contains("ALTER TABLE orders ADD note"), "{text}");
+    }
+
+    #[test]
+    fn only_a_commit_that_waits_long_is_blamed_on_the_standbys() {
+        for (seconds, is_blamed) in [(0.1, false), (18.0, true)] {
+            let text = screen(vec![Backend {
+                wait_event: Some("SyncRep".to_owned()),
+                transaction_seconds: Some(seconds),
+                ..session(1, &[])
+            }]);
+            assert_eq!(text.starts_with("Commits wait"), is_blamed, "{text}");
+            assert!(text.contains("waits for SyncRep"), "{text}");
         }
     }
 

@@ -10,6 +10,7 @@ use tokio_postgres::Row;
 use super::statement_text::without_passwords;
 use super::usage::{CONNECTION_LIMIT_SQL, age_sql, awaited_locks_sql};
 use crate::sql::{Session, SqlError, other_clients};
+use crate::upkeep::pooler::ROLE as POOLER_ROLE;
 
 /// The process number under which PostgreSQL names a prepared transaction as a blocker.
 pub const PREPARED: i32 = 0;
@@ -50,6 +51,8 @@ pub struct Backend {
     /// Who is behind `address`, if that is a router's. Only the routers know it.
     pub client: Option<String>,
     pub state: String,
+    /// What an active session waits for, such as `SyncRep`.
+    pub wait_event: Option<String>,
     pub transaction_seconds: Option<f64>,
     /// The running statement, or else the last one of an open transaction.
     pub statement: String,
@@ -132,8 +135,12 @@ async fn sessions(session: &Session, version: PgVersion) -> Result<Vec<Backend>,
         }
         false => "application_name",
     };
+    let wait_event = match version >= PgVersion(90_600) {
+        true => "CASE state WHEN 'active' THEN wait_event END",
+        false => "NULL::text",
+    };
     let statement = format!(
-        "SELECT pid, coalesce({} OR pid = pg_backend_pid(), false), {}, {}, {}, client_addr, client_port, coalesce(state, ''), {}, {}
+        "SELECT pid, coalesce({} OR pid = pg_backend_pid(), false), {}, {}, {}, client_addr, client_port, coalesce(state, ''), {}, {}, {wait_event}
          FROM pg_stat_activity ORDER BY pid",
         other_clients(version),
         bytes_sql("usename"),
@@ -154,6 +161,7 @@ async fn sessions(session: &Session, version: PgVersion) -> Result<Vec<Backend>,
             address: host.map(|it| it.to_canonical()).zip(port).map(Into::into),
             client: None,
             state: row.try_get(7)?,
+            wait_event: row.try_get(10)?,
             transaction_seconds: row.try_get(8)?,
             statement: without_passwords(&text(row, 9)?),
             lock_wait: None,
@@ -244,7 +252,8 @@ async fn statements(session: &Session) -> Result<Option<Vec<Statement>>, SqlErro
     };
     let statement = format!(
         "SELECT {}, {}, calls, total / 1000, {} FROM (
-             SELECT userid, dbid, calls, {time} AS total, query FROM {schema}.pg_stat_statements(true) ORDER BY 4 DESC LIMIT {MAX_LISTED}) s
+             SELECT userid, dbid, calls, {time} AS total, query FROM {schema}.pg_stat_statements(true)
+             WHERE userid NOT IN (SELECT oid FROM pg_authid WHERE rolname = '{POOLER_ROLE}') ORDER BY 4 DESC LIMIT {MAX_LISTED}) s
          LEFT JOIN pg_authid r ON r.oid = userid LEFT JOIN pg_database d ON d.oid = dbid ORDER BY 4 DESC",
         bytes_sql("rolname"),
         bytes_sql("datname"),

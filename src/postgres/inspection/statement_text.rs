@@ -1,30 +1,39 @@
 //! Shortens the statements that can hold a password, before they leave the server's host.
 
 /// A statement with a password has one of these before it, so they are found in a text that was cut off too.
-const SIGNS: [&str; 15] = [
+const SIGNS: [&str; 10] = [
     "passw",
     "passphrase",
     "pwd",
     "secret",
     "token",
-    "://",
     "conninfo",
-    "connection",
     "dblink",
     "crypt",
     "hmac",
-    "program",
-    "options",
-    "system",
     "set_config",
 ];
-const QUERIES: [&str; 5] = ["select", "insert", "update", "delete", "with"];
+/// These are signs only as keywords, which a statement about tables does not have.
+const KEYWORDS: [&str; 4] = ["connection", "program", "options", "system"];
+const ABOUT_TABLES: [&str; 11] = [
+    "select",
+    "insert",
+    "update",
+    "delete",
+    "with",
+    "alter table",
+    "create table",
+    "create index",
+    "create unique index",
+    "drop",
+    "lock",
+];
 const WORDS_SHOWN: usize = 3;
+const HIDDEN: &str = "<hidden>";
 
 /// The statement, or only its first words if it can hold a password.
 pub(super) fn without_passwords(statement: &str) -> String {
-    let lower = statement.to_ascii_lowercase();
-    if !SIGNS.iter().any(|it| lower.contains(it)) || is_query_without_text(&lower) {
+    if !can_hold_password(statement.to_ascii_lowercase().trim().trim_end_matches(';')) {
         return statement.to_owned();
     }
     let is_bare = |word: &&str| {
@@ -32,16 +41,26 @@ pub(super) fn without_passwords(statement: &str) -> String {
             .all(|it| it.is_ascii_alphabetic() || it == b'_')
     };
     let words = statement.split_whitespace().take_while(is_bare);
-    Vec::from_iter(words.take(WORDS_SHOWN).chain(["…"])).join(" ")
+    Vec::from_iter(words.take(WORDS_SHOWN).chain([HIDDEN])).join(" ")
 }
 
-/// Such a query may name a column `password`, but its values are parameters.
-fn is_query_without_text(lower: &str) -> bool {
-    let lower = lower.trim().trim_end_matches(';');
+fn can_hold_password(lower: &str) -> bool {
+    let has_any = |words: &[&str]| words.iter().any(|it| lower.contains(it));
+    let is_about_tables =
+        ABOUT_TABLES.iter().any(|it| lower.starts_with(it)) && !lower.contains(';');
     let is_parameter = |after: &str| after.starts_with(|it: char| it.is_ascii_digit());
-    QUERIES.iter().any(|it| lower.starts_with(it))
-        && !["'", ";", "--", "/*"].iter().any(|it| lower.contains(it))
-        && lower.split('$').skip(1).all(is_parameter)
+    let has_text = has_any(&["'", "--", "/*"]) || !lower.split('$').skip(1).all(is_parameter);
+    let has_login = |url: &str| {
+        url.split(['/', '\'', ' '])
+            .next()
+            .is_some_and(|it| it.contains([':', '@']))
+    };
+    let has_sign = has_any(&SIGNS) || lower.split("://").skip(1).any(has_login);
+    match is_about_tables {
+        // It may name a column `password`, and have only parameters as values.
+        true => has_sign && has_text,
+        false => has_sign || has_any(&KEYWORDS),
+    }
 }
 
 #[cfg(test)]
@@ -51,21 +70,37 @@ mod tests {
     #[test]
     fn a_statement_that_can_hold_a_password_shows_its_first_words() {
         for (statement, shown) in [
-            ("ALTER ROLE ann PASSWORD 'hush'", "ALTER ROLE ann …"),
-            ("create user\n\"a\" password $x$hush$x$", "create user …"),
-            ("ALTER ROLE ann PASSWORD hush", "ALTER ROLE ann …"),
-            ("BEGIN; ALTER ROLE ann PASSWORD 'hush'", "…"),
-            ("SELECT 1; ALTER ROLE ann PASSWORD \"hush\"", "SELECT …"),
-            ("DO $$BEGIN CREATE ROLE a PASSWORD 'hush'; END$$", "DO …"),
+            ("ALTER ROLE ann PASSWORD 'hush'", "ALTER ROLE ann <hidden>"),
+            (
+                "create user\n\"a\" password $x$hush$x$",
+                "create user <hidden>",
+            ),
+            ("ALTER ROLE ann PASSWORD hush", "ALTER ROLE ann <hidden>"),
+            ("BEGIN; ALTER ROLE ann PASSWORD 'hush'", "<hidden>"),
+            (
+                "SELECT 1; ALTER ROLE ann PASSWORD \"hush\"",
+                "SELECT <hidden>",
+            ),
+            (
+                "DO $$BEGIN CREATE ROLE a PASSWORD 'hush'; END$$",
+                "DO <hidden>",
+            ),
             (
                 "CREATE SUBSCRIPTION s CONNECTION 'postgres://a:hush@b'",
-                "CREATE SUBSCRIPTION s …",
+                "CREATE SUBSCRIPTION s <hidden>",
             ),
-            ("SELECT dblink_exec($$password=hush$$)", "SELECT …"),
-            ("SELECT pgp_sym_encrypt($1, 'hush')", "SELECT …"),
-            ("UPDATE users SET passwd = 'hush'", "UPDATE users SET …"),
-            ("SET app.secret = hush", "SET …"),
-            ("COPY t FROM PROGRAM 'curl -u a:hush'", "COPY t FROM …"),
+            ("SELECT dblink_exec($$password=hush$$)", "SELECT <hidden>"),
+            ("SELECT pgp_sym_encrypt($1, 'hush')", "SELECT <hidden>"),
+            (
+                "UPDATE users SET passwd = 'hush'",
+                "UPDATE users SET <hidden>",
+            ),
+            ("SELECT f('https://a:hush@example.com')", "SELECT <hidden>"),
+            ("SET app.secret = hush", "SET <hidden>"),
+            (
+                "COPY t FROM PROGRAM 'curl -u a:hush'",
+                "COPY t FROM <hidden>",
+            ),
         ] {
             assert_eq!(without_passwords(statement), shown);
         }
@@ -78,6 +113,9 @@ mod tests {
             "ALTER TABLE orders ADD note text DEFAULT 'none'",
             "SELECT id, passwd FROM users WHERE name = $1;",
             "UPDATE orders SET note = 'größer'",
+            "alter table orders add column token_count int",
+            "SELECT id FROM orders WHERE note = 'open connections' /* app=system */",
+            "INSERT INTO orders (note) VALUES ('https://example.com/a:b')",
         ] {
             assert_eq!(without_passwords(statement), statement);
         }

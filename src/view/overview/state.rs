@@ -43,6 +43,7 @@ pub struct Findings<'a> {
     /// Commits wait while no standby is there.
     pub needs_standby: bool,
     pub is_standby_cluster: bool,
+    pub is_paused: bool,
 }
 
 impl Findings<'_> {
@@ -124,13 +125,19 @@ impl Findings<'_> {
 
     fn remedy(&self, down: &[&str], lacks_majority: bool) -> String {
         let teller = self.teller;
-        match down {
+        let remedy = match down {
             [] => "`patronictl explain` says what each member waits for.".to_owned(),
             [_, _, ..] if lacks_majority => format!(
                 "Start them, or repair the network between them and {teller}. If they are lost for good, run `patronictl continue-alone`."
             ),
             [one] => format!("Start {one}, or replace it if it is lost."),
             _ => "Start them, or replace those that are lost.".to_owned(),
+        };
+        match self.is_paused {
+            true => format!(
+                "{remedy} The cluster is paused, so no PostgreSQL starts or takes over before `patronictl resume`."
+            ),
+            false => remedy,
         }
     }
 }
@@ -165,6 +172,7 @@ mod tests {
             is_listed: false,
             needs_standby: false,
             is_standby_cluster: false,
+            is_paused: false,
         };
         change(&mut findings);
         findings.state().map(|it| it.sentence)

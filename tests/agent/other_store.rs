@@ -3,6 +3,8 @@
 use rustix::process::Signal;
 use testkit::safety::Rule;
 
+use rustix::fs::{Mode, OFlags};
+
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::restore::ctl;
@@ -350,13 +352,27 @@ fn a_copied_document_does_not_prove_that_a_peer_has_no_data() {
     await_refusal(moved, peer, 0);
     assert!(peer.stop().success());
 
-    // The peer reads its record twice. The second read of a pipe holds it between the opening of its store and its first document.
+    // A pipe in place of its record holds the peer between the opening of its store and its first document.
     let record = peer.data().join("pg_replslot/howdah.membership");
     std::fs::remove_file(&record).unwrap();
     let made = std::process::Command::new("mkfifo").arg(&record).status();
     assert!(made.unwrap().success());
     start_on(peer, &copy);
-    std::fs::write(&record, "").unwrap();
+    let mut _holding = None;
+    wait_until(
+        "the peer reads the pipe with an open store",
+        TIMEOUT,
+        || {
+            // This end opens only while the peer waits at the other, and closing it lets the peer go on.
+            let end = rustix::fs::open(
+                &record,
+                OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+                Mode::empty(),
+            );
+            _holding = end.ok().filter(|_| peer.status_of("/cluster") == Some(200));
+            _holding.is_some()
+        },
+    );
     wait_until("the peer sees the member's tag", TIMEOUT, || {
         peer.ask("GET", "/cluster", "")
             .is_some_and(|(_, text)| text.contains("store_check"))

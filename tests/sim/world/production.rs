@@ -384,7 +384,7 @@ impl World {
         let elected = (self.now >= due && !able.is_empty()).then(|| self.rng.one_of(&able));
         if let Some(production) = &mut self.production {
             (production.store_leader, production.store_election) =
-                (elected, Some(due).filter(|_| elected.is_none()));
+                (elected, elected.is_none().then_some(due));
             production
                 .store_unreachable_since
                 .take_if(|_| elected.is_some());

@@ -44,19 +44,31 @@ impl LastImage {
     }
 
     fn with(lab: &Lab, program: &Path) -> LastImage {
-        let name = format!("{}-last-release", lab.network());
-        let container = docker(&["create", "--label", lab.label(), &image()]);
-        let to = format!("{container}:/usr/local/bin/howdah");
-        docker(&["cp", program.to_str().unwrap(), &to]);
+        let name = format!("{}-last-release:latest", lab.network());
+        let context = tempfile::tempdir().unwrap();
         // The installed script blocks the signals to stop, and only this release's program unblocks them.
         let script = crate::repository().join("docker/docker-entrypoint.sh");
+        for (from, to) in [(program, "howdah"), (&script, "docker-entrypoint.sh")] {
+            std::fs::copy(from, context.path().join(to)).unwrap();
+        }
+        // With a read-only root file system, the last release needs the link that its own image has.
+        let recipe = format!(
+            "FROM {}\nUSER 0\nCOPY howdah docker-entrypoint.sh /usr/local/bin/\n\
+             RUN rm -r /var/run/postgresql && ln -s /dev/shm/postgresql /var/run/postgresql\nUSER 999:999\n",
+            image()
+        );
+        std::fs::write(context.path().join("Dockerfile"), recipe).unwrap();
+        let context = context.path().to_str().unwrap();
         docker(&[
-            "cp",
-            script.to_str().unwrap(),
-            &format!("{container}:/usr/local/bin/"),
+            "build",
+            "--quiet",
+            "--force-rm",
+            "--label",
+            lab.label(),
+            "-t",
+            &name,
+            context,
         ]);
-        docker(&["commit", &container, &name]);
-        docker(&["rm", "-v", &container]);
         LastImage(name)
     }
 }

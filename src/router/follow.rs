@@ -107,10 +107,8 @@ impl Follower {
         };
         let (mut last_sent, mut partition) = (Routes::default(), Partition::default());
         if let Some(store) = self.store.take() {
-            if self.agent.is_none() {
-                tokio::spawn(report_unknown_cluster(store.clone(), self.scope.clone()));
-            }
-            tokio::spawn(watch(store, self.client.clone(), sender.clone()));
+            let (scope, client) = (self.scope.clone(), self.client.clone());
+            tokio::spawn(watch(store, scope, client, sender.clone()));
         }
         loop {
             let wanted = routing.urls_to_follow(&self.seeds);
@@ -240,17 +238,6 @@ async fn is_refused_by(store: &Store) -> bool {
     }
 }
 
-/// Warns if the store has nothing under the cluster's name, once new members have had the time to start.
-async fn report_unknown_cluster(store: Store, scope: String) {
-    tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
-    let cluster = store.load(Freshness::Latest).await;
-    if cluster.is_ok_and(|it| it.members.is_empty() && it.config.is_none()) {
-        tracing::warn!(
-            "no connections are routed, because the store has no cluster {scope:?}; start its members, or correct PATRONI_SCOPE and PATRONI_NAMESPACE"
-        );
-    }
-}
-
 /// Gives the client the key that the agent keeps. Never returns.
 async fn follow_key_file(data_dir: PathBuf, client: Client) {
     loop {
@@ -338,29 +325,38 @@ fn log_change(before: &Routes, after: &Routes) {
 }
 
 /// Reads the store whenever it reports a change.
-async fn watch(store: Store, client: Client, updates: mpsc::UnboundedSender<FollowerEvent>) {
+async fn watch(
+    store: Store,
+    scope: String,
+    client: Client,
+    updates: mpsc::UnboundedSender<FollowerEvent>,
+) {
     let mut changes = store.changes();
     let mut last_problem = None;
     let mut freshness = Freshness::Latest;
+    // New members get this long to start.
+    let expected = clock::now() + STORE_REFRESH_INTERVAL;
     loop {
         changes.mark_unchanged();
-        let seen = match store.load(freshness).await {
+        let (seen, problem) = match store.load(freshness).await {
             Ok(cluster) => {
-                last_problem = None;
                 if let Some(key) = &cluster.api_key {
                     client.use_api_key(key.clone());
                 }
-                Some(report::snapshot(&cluster))
+                let is_unknown = cluster.members.is_empty() && cluster.config.is_none();
+                let problem = (is_unknown && clock::now() >= expected).then(|| {
+                    format!(
+                        "no connections are routed, because the store has no cluster {scope:?}; start its members, or correct PATRONI_SCOPE and PATRONI_NAMESPACE"
+                    )
+                });
+                (Some(report::snapshot(&cluster)), problem)
             }
-            Err(error) => {
-                let error = error.to_string();
-                if last_problem.as_ref() != Some(&error) {
-                    tracing::warn!("the store does not answer: {error}");
-                    last_problem = Some(error);
-                }
-                None
-            }
+            Err(error) => (None, Some(format!("the store does not answer: {error}"))),
         };
+        if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
+            tracing::warn!("{problem}");
+        }
+        last_problem = problem;
         let answers = seen.is_some();
         if updates.send(FollowerEvent::Store(seen)).is_err() {
             return;

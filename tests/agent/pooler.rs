@@ -287,35 +287,6 @@ fn router(variables: &[(&str, &str)]) -> Command {
     command
 }
 
-#[test]
-fn a_router_of_its_own_says_if_its_scope_is_wrong() {
-    let cluster = Cluster::start(1);
-    let node = &cluster.nodes[0];
-    let member = format!("127.0.0.1:{}", node.rest);
-    for (scope, awaited) in [
-        ("dmeo", "belong to the cluster \"demo\", not \"dmeo\""),
-        ("demo", "connections to the primary go to n1"),
-    ] {
-        let [own, status] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
-        let mut command = router(&[
-            ("PATRONI_SCOPE", scope),
-            ("PATRONI_ROUTER_MEMBERS", &member),
-            ("PATRONI_ROUTER_LISTEN", &own),
-            ("PATRONI_ROUTER_STATUS_LISTEN", &status),
-        ]);
-        let log = node.dir.join(scope);
-        let _running = Running(
-            command
-                .stderr(fs::File::create(&log).unwrap())
-                .spawn()
-                .unwrap(),
-        );
-        let said = || fs::read_to_string(&log).unwrap();
-        wait_until(awaited, TIMEOUT, || said().contains(awaited));
-        assert_eq!(said().contains("WARNING"), scope != "demo", "{}", said());
-    }
-}
-
 /// The steps are those of the manual.
 #[test]
 fn a_database_takes_anothers_place_while_clients_keep_coming() {

@@ -11,7 +11,7 @@ use howdah_support::clock;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, give, short_lease, wait_until};
-use crate::etcd::Etcd;
+use crate::etcd::{Etcd, Wire};
 use crate::network::{Host, leave_the_network};
 use crate::port::free_port;
 
@@ -421,11 +421,13 @@ struct StandaloneRouter {
     port: u16,
     /// The port of its status endpoint.
     status: u16,
+    log: tempfile::NamedTempFile,
 }
 
 impl StandaloneRouter {
     fn start(variables: &[(&str, String)]) -> StandaloneRouter {
         let (port, status) = (free_port(), free_port());
+        let log = tempfile::NamedTempFile::new().unwrap();
         let process = Command::new(env!("CARGO_BIN_EXE_howdah"))
             .arg("router")
             .env_clear()
@@ -435,13 +437,23 @@ impl StandaloneRouter {
                 format!("127.0.0.1:{status}"),
             )
             .envs(variables.iter().map(|(name, value)| (name, value)))
+            .stderr(log.reopen().unwrap())
             .spawn()
             .unwrap();
         StandaloneRouter {
             process,
             port,
             status,
+            log,
         }
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
+    }
+
+    fn await_log(&self, words: &str) {
+        wait_until(words, TIMEOUT, || self.log().contains(words));
     }
 
     /// Sends a GET request to the status port. Returns the response, which for a stream ends after the first event.
@@ -479,7 +491,45 @@ impl Drop for StandaloneRouter {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
+        println!("{}", self.log());
     }
+}
+
+#[test]
+fn a_router_of_its_own_says_if_the_members_have_another_scope() {
+    let cluster = Cluster::start(1);
+    let [wrong, right] = ["dmeo", "demo"].map(|scope| {
+        let member = format!("127.0.0.1:{}", cluster.nodes[0].rest);
+        StandaloneRouter::start(&[
+            ("PATRONI_SCOPE", scope.to_owned()),
+            ("PATRONI_ROUTER_MEMBERS", member),
+        ])
+    });
+    wrong.await_log("belong to the cluster \"demo\", not \"dmeo\"");
+    right.await_log("connections to the primary go to n1");
+    assert!(!right.log().contains("WARNING"));
+}
+
+#[test]
+fn a_router_of_its_own_says_if_the_store_lacks_its_scope() {
+    const WARNING: &str = "the store has no cluster \"dmeo\"";
+    let etcd = Etcd::start();
+    let _cluster = Cluster::start_over(&etcd, 1, &[]);
+    let start = |scope: &str, port: u16| {
+        StandaloneRouter::start(&[
+            ("PATRONI_SCOPE", scope.to_owned()),
+            ("PATRONI_ETCD3_PROXY", format!("http://127.0.0.1:{port}")),
+        ])
+    };
+    let closed = free_port();
+    let (right, cut_off) = (start("demo", etcd.port), start("dmeo", closed));
+    cut_off.await_log("the store does not answer");
+    // This one is the last to start, so the others have had as long to warn when it does.
+    start("dmeo", etcd.port).await_log(WARNING);
+    assert!(!cut_off.log().contains(WARNING));
+    let _wire = Wire::at(closed, etcd.port);
+    cut_off.await_log(WARNING);
+    assert!(!right.log().contains("WARNING"));
 }
 
 #[test]

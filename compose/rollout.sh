@@ -22,6 +22,19 @@ answers() {
     docker exec "$1" howdah healthcheck "$2" >/dev/null 2>&1
 }
 
+# program CONTAINER: prints what it runs, without the name of a configuration file, in which members may differ.
+program() {
+    docker inspect -f '{{index .Config.Labels "org.opencontainers.image.title"}} {{json .Path}} {{json .Args}}' "$1" | sed -E 's/[^" ]*\.ya?ml//g'
+}
+
+# awaited_jobs OPTION…: prints the services that must have run to their end before a member starts.
+awaited_jobs() {
+    compose "$@" config | tr -d ":'\"" | awk -v members="$members " '
+        /^  [^ ]/ { is_member = index(members, " " $1 " ") }
+        /^      [^ ]/ { needed = $1 }
+        /^        condition service_completed_successfully$/ && is_member && !seen[needed]++ { print needed }'
+}
+
 # objection SPARED OPTION…: prints why the cluster cannot spare that service now, or nothing.
 objection() {
     spared=$1 witness=
@@ -63,14 +76,15 @@ await() {
 }
 
 services=$(compose "$@" config --services)
-members='' others='' found=0 listed=0
+members='' others='' programs='' found=0 listed=0
 for service in $services; do
     containers=$(compose "$@" ps -q "$service")
     first=$(echo "$containers" | head -n 1)
     # A router and a witness have no such path.
     if [ -n "$first" ] && answers "$first" patroni; then
         [ "$containers" = "$first" ] || stop "the service $service has several containers, which Compose would replace together" "Give each member a service."
-        members="$members $service" found=$((found + 1))
+        members="$members $service" found=$((found + 1)) programs="$programs$(program "$first")
+"
         # shellcheck disable=SC2016  # the container's shell expands the variable
         hosts=$(docker exec "$first" sh -c 'echo "${PATRONI_MEMBERS:-}"' | tr , ' ' | wc -w)
         [ "$hosts" -le "$listed" ] || listed=$hosts
@@ -81,6 +95,19 @@ done
 [ "$found" -gt 0 ] || stop "no member of Howdah runs in this project" "Start it with docker compose up -d."
 [ "$found" -ge "$listed" ] ||
     stop "only $found of the $((listed)) members in PATRONI_MEMBERS run in this project:$members"
+# An external store forgets a member that is down, so only its container tells of it.
+for service in $others; do
+    for container in $(compose "$@" ps -a -q "$service"); do
+        if printf %s "$programs" | grep -qxF -e "$(program "$container")"; then stop "the member $service does not answer"; fi
+    done
+done
+
+# A changed member may need what its job makes, such as a file with a password.
+for job in $(awaited_jobs "$@"); do
+    # shellcheck disable=SC2086  # a list
+    others=$(printf '%s\n' $others | grep -vxF -e "$job" || true)
+    compose "$@" up --no-deps --exit-code-from "$job" "$job" || stop "the service $job has failed" "Its output is above. No member was replaced."
+done
 
 left=$members
 while [ -n "$left" ]; do

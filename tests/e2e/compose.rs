@@ -1,5 +1,7 @@
 //! `docker compose up` in a copy of the repository, and what a new user does next.
 
+mod rollouts;
+
 use std::fs;
 use std::process::Command;
 

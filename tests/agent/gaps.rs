@@ -360,11 +360,10 @@ fn a_planned_change_of_leader_fails_no_command() {
             cluster.nodes[old].stop();
         } else {
             cluster.switchover(cluster.others(old)[0]);
-            cluster.await_healthy();
         }
         let node = &cluster.nodes[cluster.await_other(old, TIMEOUT)];
+        cluster.await_healthy();
         let waiting = "SELECT count(*) FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.inherited'";
-        node.await_log("the leader with the lock");
         archive_everything(node);
         wait_until("nothing inherited is left", TIMEOUT, || {
             node.query(waiting) == "0"

@@ -138,7 +138,8 @@ async fn run(
         "Starting {members} members in {}. This cluster is for tests: a single machine is not highly available.",
         directory.path.display()
     ));
-    let socket = container.map(|it| unix_socket::listen(&it.socket_dir, variables.primary_port()));
+    let socket =
+        container.map(|it| unix_socket::listen(it.writable_socket_dir(), variables.primary_port()));
     let socket = socket.transpose()?;
     let greeting = greeting(&variables, &directory, container.is_some());
     let supervisor = Arc::new(Supervisor::new(&directory, &variables, log)?);

@@ -57,6 +57,7 @@ fn every_fault_has_its_effect_and_loses_nothing() {
     let confined = ["--cap-drop", "ALL", "--read-only", "--user", "1234:1234"];
     let db = start(&lab, &[&PASSWORD[..], &confined].concat(), &["cluster"]);
     await_health(&db);
+    db.container.shell("pg_isready -U postgres").unwrap();
     db.sql(testkit::recorder::CREATE_TABLE).unwrap();
     let recorder = Recorder::roaming(&Arc::new(Mutex::new(vec![db.ip()])), &db.password);
     for fault in ["kill", "cut", "pause", "fill", "restart", "switchover"] {

@@ -17,7 +17,9 @@ if [ ! -d "$root/$commit" ]; then
         exit 1
     fi
     work=$root/work
+    # A build that was interrupted has left its work tree registered.
     rm -rf "$work"
+    git worktree prune
     # A work tree of its own lets the program name its commit. Its build directory is separate too, because Cargo would take its crates for ours.
     git worktree add --quiet --force --detach "$work/source" "$commit"
     trap 'git worktree remove --force "$work/source"; rm -rf "$work"' EXIT

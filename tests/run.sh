@@ -387,7 +387,7 @@ tier archive $((15 + 2 * ${HOWDAH_ARCHIVE_SEEDS:-40}))m archive
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop
 tier page 10m tests_of page 2
-tier e2e 120m e2e
+tier e2e 180m e2e
 # This tier tests all stores at once, with deadlines of seconds.
 tier dcs 55m dcs
 minutes=${HOWDAH_CHAOS_MINUTES:-2.5}

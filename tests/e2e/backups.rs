@@ -93,7 +93,9 @@ fn with_orders(story: &str) -> Cluster {
     let cluster = backed_up(story, true);
     let fill = "CREATE TABLE orders WITH (autovacuum_enabled = off) AS SELECT id, 0 AS n, (SELECT string_agg(md5(random()::text || id || i), '') FROM generate_series(1, 25) i)
                 FROM generate_series(1, 50000) id; SELECT count(*) FROM orders";
-    cluster.nodes[0].sql(fill).unwrap();
+    // On a busy machine this takes longer than the tests' own client waits.
+    let psql = ["psql", "-XU", "postgres", "-c", fill];
+    cluster.nodes[0].container.exec(&psql).unwrap();
     cluster.nodes[0].sql("VACUUM FREEZE").unwrap();
     after_a_change(&cluster.nodes[0], "full").unwrap();
     cluster

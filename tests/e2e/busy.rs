@@ -43,8 +43,8 @@ fn a_candidate_reads_the_leaders_buffers_before_a_switchover() {
     let log = leader.container.logs();
     let read = log
         .split_once(" has read ")
-        .and_then(|(_, rest)| rest.split_once(" MB")?.0.parse::<u32>().ok());
-    assert!(read >= Some(20), "{log}");
+        .and_then(|(_, rest)| rest.split_once(" MiB")?.0.parse::<f64>().ok());
+    assert!(read >= Some(20.0), "{log}");
     assert_eq!(standby.sql(objects), before);
 }
 

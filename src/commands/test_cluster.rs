@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use clap::Parser as _;
-use howdah_config::{Environment, Faults, TEST_CLUSTER_DIR, TEST_CLUSTER_FILE};
+use howdah_config::{Environment, Faults, ProcessEnvironment, TEST_CLUSTER_DIR, TEST_CLUSTER_FILE};
 use howdah_support::listen;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -138,8 +138,13 @@ async fn run(
         "Starting {members} members in {}. This cluster is for tests: a single machine is not highly available.",
         directory.path.display()
     ));
-    let socket =
-        container.map(|it| unix_socket::listen(it.writable_socket_dir(), variables.primary_port()));
+    let socket = container.map(|it| {
+        let directory = match ProcessEnvironment.may_write(&it.socket_dir) {
+            true => &it.socket_dir,
+            false => &it.spare_socket_dir,
+        };
+        unix_socket::listen(directory, variables.primary_port())
+    });
     let socket = socket.transpose()?;
     let greeting = greeting(&variables, &directory, container.is_some());
     let supervisor = Arc::new(Supervisor::new(&directory, &variables, log)?);

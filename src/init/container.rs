@@ -103,15 +103,6 @@ impl Container {
         Ok(self.provide_user_name(&passwd))
     }
 
-    /// The directory for the socket that clients in the container find by themselves.
-    #[must_use]
-    pub fn writable_socket_dir(&self) -> &Path {
-        match rustix::fs::access(&self.socket_dir, rustix::fs::Access::WRITE_OK) {
-            Ok(()) => &self.socket_dir,
-            Err(_) => &self.spare_socket_dir,
-        }
-    }
-
     /// Places besides the data directory where users mount volumes that PostgreSQL writes to.
     fn other_volumes(&self) -> impl Iterator<Item = PathBuf> {
         let sockets = fs::canonicalize(&self.socket_dir).ok();

@@ -18,8 +18,8 @@ if [ ! -d "$root/$commit" ]; then
     fi
     work=$root/work
     # A build that was interrupted has left its work tree registered.
+    git worktree remove --force "$work/source" 2>/dev/null || true
     rm -rf "$work"
-    git worktree prune
     # A work tree of its own lets the program name its commit. Its build directory is separate too, because Cargo would take its crates for ours.
     git worktree add --quiet --force --detach "$work/source" "$commit"
     trap 'git worktree remove --force "$work/source"; rm -rf "$work"' EXIT

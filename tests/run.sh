@@ -2,7 +2,7 @@
 # Runs the tests tier by tier, for `make test`. Prints one result line per tier, and the totals at the end.
 #
 # By default it runs what a change is most likely to break. ALL=1 runs every test except the tier `kubelet`. CI=true, which CI servers set, runs the
-# same tiers with fewer histories and, of the slow tiers, the tests in tests/gate.txt, because a full run takes over 90 minutes on two slow CPUs.
+# same tiers with fewer histories and, of the slow tiers, the tests in tests/gate.txt, because a full run takes hours on two CPUs.
 # It adds one of 16 slices of those tiers. The commit chooses it, unless SLICE is set to a number from 0 to 15.
 # Both shorter runs repeat a failed test once, and report it. RETRIES sets that number.
 #

@@ -228,8 +228,14 @@ pub fn decide(leader: &Leader<'_>, stanzas: &BTreeMap<u32, Stanza>, memory: &mut
         false => Standing::Owner,
     });
     let timelines = barred.iter().map(Foreign::timeline);
+    let overtaken = (stanzas.values()).find_map(|it| leader.wal.overtaken(it.listing()?));
     identity.trust = match standing {
-        Standing::Claiming { .. } => identity.trust,
+        // Whoever gets the stanza, the WAL beyond this leader's is another history, which a standby must not replay meanwhile.
+        Standing::Claiming { .. } if identity.trust != Trust::Nothing => {
+            let after = |it: Foreign| Trust::After(leader.system_id.clone(), it.timeline());
+            overtaken.map_or(identity.trust, after)
+        }
+        Standing::Claiming { .. } => Trust::Nothing,
         // The original's stanza looks absent until its share is mounted.
         Standing::Unprepared if leader.primaries.is_copy() => identity.trust,
         Standing::Contested { .. } | Standing::Copy | Standing::Unrelated { .. } => Trust::Nothing,

@@ -307,6 +307,20 @@ fn a_reverted_owner_leaves_the_timeline_that_the_archive_has() {
 }
 
 #[test]
+fn standbys_leave_an_abandoned_history_alone_while_their_leader_claims() {
+    for (has_gone_on, barred) in [(true, Some(Timeline(1))), (false, None)] {
+        let (mut owner, mut repository) = production();
+        let mut reverted = owner.on_disk(2);
+        if has_gone_on {
+            owner.archive(&mut repository);
+        }
+        let standing = reverted.round(&mut repository, None);
+        assert!(matches!(standing, Standing::Claiming { .. }));
+        assert_eq!(trust(&reverted.store).barred(None), barred);
+    }
+}
+
+#[test]
 fn a_timeline_whose_number_another_server_has_used_is_left() {
     let (mut owner, mut repository) = production();
     let mut stray = owner.clone().promoted(2);

@@ -84,6 +84,14 @@ fn assert_has(text: &str, parts: &[&str]) {
     );
 }
 
+/// Waits for each part, because the member writes them one by one and in no promised order.
+fn await_logged(node: &Node, parts: &[&str]) {
+    for part in parts {
+        node.await_log(part);
+    }
+    assert_has(&node.log(), &[]);
+}
+
 /// A member whose only init script is this.
 fn with_script(script: &str, variables: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::prepare(1);
@@ -152,13 +160,13 @@ fn a_new_cluster_has_its_entries_before_it_is_ready_and_shows_no_password() {
         "scripted"
     );
 
-    node.await_log("is not preloaded");
     let problems = [
+        "is not preloaded",
         "\"absent\" of the database",
         "is not installed",
         "add pg_cron to PATRONI_EXTENSIONS",
     ];
-    assert_has(&node.log(), &problems);
+    await_logged(node, &problems);
     let said = checked(node);
     assert_has(&said, &problems);
     assert!(
@@ -208,13 +216,12 @@ fn a_new_cluster_refuses_a_faulty_entry_and_a_member_with_data_skips_it() {
     let faulty = "{shop: {password_file: /absent}, admin: {password: hush}, good: {password: hush, member_of: [admin, admins]}}";
     restart_with(node, &[(ROLES, faulty)]);
     await_password(node, "good", "hush");
-    node.await_log("cannot be a member");
     let told = [
         "the role \"shop\" has no password: cannot read /absent",
         "\"admin\" is a superuser",
         "cannot be a member of \"admin\"",
     ];
-    assert_has(&node.log(), &told);
+    await_logged(node, &told);
     assert_has(&checked(node), &told);
     assert!(!admits(node, "admin", "hush") && !node.log().contains("no longer declared"));
     assert_eq!(node.query("SELECT pg_has_role('shop', 'pg_monitor', 'member'), pg_has_role('good', 'admin', 'member')"), "t|f");

@@ -8,7 +8,8 @@ use rustix::process::Signal;
 use testkit::port::free_port;
 
 use super::{
-    DATABASES, ROLES, admits, assert_has, await_password, checked, login, restart_with, set,
+    DATABASES, ROLES, admits, assert_has, await_logged, await_password, checked, login,
+    restart_with, set,
 };
 use crate::best_copy::{ALL, await_leader, prepare};
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
@@ -254,13 +255,13 @@ fn nothing_is_dropped_by_omission_and_a_kill_is_made_good() {
         node,
         &[(ROLES, "shop: {}"), (DATABASES, "d10: {owner: postgres}")],
     );
-    node.await_log("changes its owner");
     let told = [
+        "changes its owner",
         "connection_limit has left the entry",
         "stays a member of \"pg_checkpoint\"",
         "revoked the membership of the role \"shop\" in \"pg_monitor\"",
     ];
-    assert_has(&node.log(), &told);
+    await_logged(node, &told);
     let role = "SELECT rolcanlogin, rolcreatedb, rolconnlimit, pg_has_role(oid, 'pg_checkpoint', 'member'), pg_has_role(oid, 'pg_monitor', 'member'), \
         (SELECT count(*) FROM pg_database WHERE datdba = r.oid) FROM pg_roles r WHERE rolname = 'shop'";
     assert_eq!(node.query(role), "f|t|4|t|f|20");

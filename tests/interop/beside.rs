@@ -53,6 +53,9 @@ const ON_PURPOSE: &[(&str, &str)] = &[
         "ours store status .waypoint.",
         "the field `waypoint` in `status`",
     ),
+    ("ours store api_key: ", "the store's key `api_key`"),
+    (".sends_api_key: ", "A member document has `sends_api_key`"),
+    (".lacks_locale: ", "`GET /patroni` has `lacks_locale`"),
     (".cut: ", "whether the standby has stopped receiving WAL"),
     (
         ".received_from",

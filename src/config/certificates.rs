@@ -131,7 +131,7 @@ impl Authority {
         let start = rcgen::date_time_ymd(1970, 1, 1) + start;
         // Another host's clock may be behind.
         (wanted.not_before, wanted.not_after) = (start - DAY, start + VALIDITY);
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Ok(wanted.signed_by(&key, &self.issuer)?.pem() + &key.serialize_pem())
     }
 }
@@ -389,6 +389,16 @@ mod tests {
         verifier
             .verify_server_cert(&shown[0], &[], &name, &[], at)
             .is_ok()
+    }
+
+    /// Members verify each other's signatures every second, which takes many times longer with P-384.
+    #[test]
+    fn a_members_key_is_on_the_authoritys_curve() {
+        let place = tempfile::tempdir().unwrap();
+        let production = member(place.path(), &secret(), None);
+        let key = Pem::from(production.path(TlsFile::Server)).key(None);
+        let key = KeyPair::try_from(&key.unwrap()).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
     }
 
     #[test]

@@ -119,7 +119,7 @@ fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
     };
     wanted.not_before = at(today - Days::new(1));
     wanted.not_after = at(today + CERTIFICATE_VALIDITY);
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = wanted.self_signed(&key)?;
     Ok(TlsIdentity {
         host: host.to_owned(),

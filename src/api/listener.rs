@@ -20,14 +20,13 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
 
 use super::access::Caller;
 use super::connections::{ClientTimeouts, ConnectionState, Connections};
 use super::hangups::Hangups;
 use super::listen_socket::ListenSocket;
 use super::pending::PendingConnections;
-use super::tls::Tls;
+use super::tls::{Acceptor, Tls};
 use super::{Api, ApiSettings, MAX_CONNECTIONS};
 
 /// The limit on connections that have sent nothing yet. They cost this process little, and the kernel a few kilobytes each.
@@ -235,7 +234,7 @@ fn descriptors() -> u64 {
 async fn encrypted(
     api: Arc<Api>,
     stream: TcpStream,
-    acceptor: TlsAcceptor,
+    acceptor: Acceptor,
     caller: Caller,
     mark: Arc<ConnectionState>,
 ) {

@@ -5,16 +5,19 @@ use std::sync::Arc;
 use howdah_core::secret::Secret;
 use howdah_tls::pem::{Fingerprint, Pem, TlsError};
 use howdah_tls::self_signed::SelfSigned;
-use rustls::ServerConfig;
+use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
-use tokio_rustls::TlsAcceptor;
+use rustls::{NamedGroup, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::{TlsSettings, VerifyClient, ciphers};
 
 /// The listener's TLS state: the settings and files that were last tried, and the acceptor in use.
 pub(super) struct Tls {
     tried: Option<(TlsSettings, Fingerprint)>,
-    pub(super) acceptor: Option<TlsAcceptor>,
+    pub(super) acceptor: Option<Acceptor>,
     pub(super) allows_plain: bool,
 }
 
@@ -22,9 +25,40 @@ fn look_at(settings: Option<&TlsSettings>) -> Option<(TlsSettings, Fingerprint)>
     settings.map(|settings| (settings.clone(), settings.files()))
 }
 
-fn acceptor(settings: Option<&TlsSettings>) -> Result<Option<TlsAcceptor>, TlsError> {
-    let config = settings.map(server_config).transpose()?;
-    Ok(config.map(TlsAcceptor::from))
+/// The key exchanges that are cheap enough for clients that connect every second, as members and load balancers do.
+const FAST_GROUPS: [NamedGroup; 2] = [NamedGroup::X25519, NamedGroup::secp256r1];
+
+/// A server of rustls chooses P-384 whenever both sides have it, whatever their order. So it gets that curve only for a client that has no other.
+#[derive(Clone)]
+pub(super) struct Acceptor {
+    fast: Arc<ServerConfig>,
+    complete: Arc<ServerConfig>,
+}
+
+impl Acceptor {
+    fn load(settings: &TlsSettings) -> Result<Acceptor, TlsError> {
+        let mut fast = howdah_tls::provider();
+        fast.kx_groups.retain(|it| FAST_GROUPS.contains(&it.name()));
+        Ok(Acceptor {
+            fast: server_config(settings, fast)?,
+            complete: server_config(settings, howdah_tls::provider())?,
+        })
+    }
+
+    pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        self,
+        stream: S,
+    ) -> std::io::Result<TlsStream<S>> {
+        let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+        let is_fast = (start.client_hello().named_groups())
+            .is_some_and(|offered| offered.iter().any(|it| FAST_GROUPS.contains(it)));
+        let config = if is_fast { self.fast } else { self.complete };
+        start.into_stream(config).await
+    }
+}
+
+fn acceptor(settings: Option<&TlsSettings>) -> Result<Option<Acceptor>, TlsError> {
+    settings.map(Acceptor::load).transpose()
 }
 
 impl Tls {
@@ -57,8 +91,10 @@ impl Tls {
 }
 
 /// Loads the files. Minimum protocol TLS 1.2.
-pub(crate) fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>, TlsError> {
-    let mut provider = howdah_tls::provider();
+pub(crate) fn server_config(
+    settings: &TlsSettings,
+    mut provider: CryptoProvider,
+) -> Result<Arc<ServerConfig>, TlsError> {
     if let Some(list) = &settings.ciphers {
         let allowed = ciphers::allowed(list);
         if allowed.is_empty() {
@@ -105,4 +141,47 @@ pub(crate) fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>,
         .with_single_cert(Pem::from(&settings.certfile).certificates()?, key)
         .map_err(|error| fail(error.to_string()))?;
     Ok(Arc::new(config))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_client_without_a_faster_curve_gets_p384() {
+        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+        let settings = TlsSettings {
+            certfile: file.path().to_str().unwrap().to_owned(),
+            keyfile: None,
+            keyfile_password: None,
+            cafile: None,
+            ciphers: None,
+            allow_plain: false,
+            verify_client: VerifyClient::None,
+        };
+        for (has_fast, chosen) in [(true, NamedGroup::X25519), (false, NamedGroup::secp384r1)] {
+            let mut provider = howdah_tls::provider();
+            (provider.kx_groups).retain(|it| has_fast || !FAST_GROUPS.contains(&it.name()));
+            let client = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(Pem::from(&settings.certfile).roots().unwrap())
+                .with_no_client_auth();
+            let client = tokio_rustls::TlsConnector::from(Arc::new(client));
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let (connected, accepted) = tokio::join!(
+                client.connect("localhost".try_into().unwrap(), near),
+                Acceptor::load(&settings).unwrap().accept(far),
+            );
+            connected.unwrap();
+            let group = accepted
+                .unwrap()
+                .get_ref()
+                .1
+                .negotiated_key_exchange_group();
+            assert_eq!(group.unwrap().name(), chosen);
+        }
+    }
 }

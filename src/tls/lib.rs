@@ -36,7 +36,7 @@ mod tests {
 
     use super::client::{Trust, config};
 
-    /// A client sends a key for its first group, and a server takes the client's choice.
+    /// A client sends a key for its first group, which most servers take.
     #[test]
     fn the_fastest_key_exchange_is_offered_first() {
         let config = config(&Trust::Anybody, None).unwrap();

@@ -100,7 +100,7 @@ async fn tls_with_client_certificates_and_reload() {
             ciphers,
             ..tls.clone()
         };
-        let config = tls::server_config(&tls).unwrap();
+        let config = tls::server_config(&tls, howdah_tls::provider()).unwrap();
         config.crypto_provider().cipher_suites.len()
     };
     assert_eq!([suites("AES256"), suites("RC4")], [3 + 2, 3]);
@@ -112,7 +112,9 @@ async fn tls_with_client_certificates_and_reload() {
             keyfile_password: password.map(Secret::from),
             ..tls.clone()
         };
-        let refused = tls::server_config(&tls).unwrap_err().to_string();
+        let refused = tls::server_config(&tls, howdah_tls::provider())
+            .unwrap_err()
+            .to_string();
         assert!(
             refused.contains("server.key") && refused.contains(why),
             "{refused}"

@@ -242,6 +242,15 @@ fn commits_do_not_wait_for_the_replaced_leader_if_its_successor_was_the_only_vot
     }
 }
 
+/// In these, the only candidate has diverged from the lost leader, or was away when that listed the members of failsafe mode.
+#[test]
+fn an_outage_is_excused_if_every_candidate_needs_an_operator() {
+    for seed in [7559, 7741, 9107] {
+        let world = crate::history(seed, true);
+        assert!(world.violation.is_none(), "seed {seed}");
+    }
+}
+
 #[test]
 fn the_last_candidate_replaces_a_leader_that_can_send_no_wal() {
     for seed in [1095, 4621, 4715] {

@@ -17,6 +17,9 @@ enum Exception {
     CommitsMayBeElsewhere,
     /// No healthy member may lead with those commits: each has the tag `nofailover`, has no usable data, or cannot get them from another.
     NobodyMayLead,
+    /// Each member that could lead needs an operator's word: it knows that it has diverged from the last leader, or failsafe mode does not list it
+    /// and lists a host that cannot answer.
+    CandidatesNeedAnOperator,
     /// The primary works and keeps its lease, and only its PostgreSQL port is closed to the other hosts.
     PrimaryIsWalledIn,
 }
@@ -55,7 +58,31 @@ fn exception(world: &World) -> Option<Exception> {
         let can_fetch = !n.pg.was_primary && n.pg.is_prefix_of(best) && n.pg.end >= best.oldest_wal;
         !n.tags.never_leads() && (best.is_prefix_of(&n.pg) || can_fetch)
     };
-    (!healthy(world).filter(has_data).any(may_lead)).then_some(Exception::NobodyMayLead)
+    let mut candidates = (healthy(world).filter(has_data))
+        .filter(|it| may_lead(*it))
+        .peekable();
+    if candidates.peek().is_none() {
+        return Some(Exception::NobodyMayLead);
+    }
+    (candidates.all(|it| has_diverged(world, it) || is_unlisted(world, it)))
+        .then_some(Exception::CandidatesNeedAnOperator)
+}
+
+/// Whether the member reports a divergence, and really has WAL that the last leader lacks.
+fn has_diverged(world: &World, node: usize) -> bool {
+    let (cluster, n) = (&world.store.cluster, &world.nodes[node]);
+    let reported = (cluster.members.get(&n.name)).and_then(|it| it.cannot_serve.as_ref());
+    let last_leader =
+        (world.nodes.iter()).find(|it| cluster.sync.leader.as_ref() == Some(&it.name));
+    reported.is_some_and(|it| it.contains("has diverged"))
+        && last_leader.is_some_and(|it| !n.pg.is_prefix_of(&it.pg))
+}
+
+fn is_unlisted(world: &World, node: usize) -> bool {
+    let is_listed = |node: usize| {
+        (world.store.cluster.failsafe.iter()).any(|it| it.contains_key(&world.nodes[node].name))
+    };
+    !is_listed(node) && (0..world.nodes.len()).any(|it| is_listed(it) && !world.is_healthy(it))
 }
 
 /// Runs a history of the production mode until the clients are served after its last fault, or until it is clear that they are not.

@@ -13,7 +13,7 @@ use super::{AWAY_TIMEOUT, Data, Hosts, MemberState, RollCall, StoreCopy};
 /// How long a member that answers is waited for, if it is still reading its disk or has a newer copy of the store.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a serving cluster waits for a successor to stop. A successor goes on if it does not list these members.
+/// How long a running member waits for a successor to stop. A successor goes on if it does not list these members.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a member's node must not run.
@@ -86,7 +86,7 @@ pub fn blocker_while_running(
     let is_outvoted = roll.is_majority(competitors.0.len())
         || (!shares_store(&roll.own) && roll.answers().any(|(_, it)| is_original(it)));
     (successors::opponents(roll).map(Blocker::OriginalGoesOn))
-        .or_else(|| claimed_while_running(roll, store, contested))
+        .or_else(|| claimed_while_running(roll, contested))
         .or_else(|| left_behind(roll, store))
         .or_else(|| is_outvoted.then_some(Blocker::OtherCluster(competitors)))
 }
@@ -116,21 +116,18 @@ fn claimed(roll: &RollCall, store: &StoreCopy, waited: Duration) -> Option<Block
         .or_else(|| Some(Blocker::LeftBehind(host.to_owned())))
 }
 
-fn claimed_while_running(
-    roll: &RollCall,
-    store: &StoreCopy,
-    contested: Duration,
-) -> Option<Blocker> {
+fn claimed_while_running(roll: &RollCall, contested: Duration) -> Option<Blocker> {
     let Successor {
         host,
         store: theirs,
     } = successors::successors(roll).find(|it| it.store.is_current)?;
-    if successors::serves(roll, store) || successors::is_disputed(roll, theirs, store) {
-        let goes_on = contested >= SUCCESSOR_TIMEOUT || successors::is_held_by_most(roll, theirs);
-        return goes_on.then(|| Blocker::SuccessorGoesOn(host.to_owned()));
-    }
-    // A serving cluster looks lost during each election of its store, so one roll call is not enough.
-    (!roll.own.has_served || !contested.is_zero()).then(|| Blocker::LeftBehind(host.to_owned()))
+    // One roll call is not enough: a cluster looks lost during each election of its store, and while its first leader is promoted. A member that
+    // left then would take the majority away, and with it the proof that the cluster has served.
+    let goes_on = contested >= SUCCESSOR_TIMEOUT || successors::is_held_by_most(roll, theirs);
+    goes_on.then(|| match successors::prevailing(roll) {
+        Some(_) => Blocker::LeftBehind(host.to_owned()),
+        None => Blocker::SuccessorGoesOn(host.to_owned()),
+    })
 }
 
 /// Whether `store` is on another copied disk of the cluster that `copy` was made from. It can never start among these nodes.

@@ -61,6 +61,13 @@ pub(super) fn successors(roll: &RollCall) -> impl Iterator<Item = Successor<'_>>
     })
 }
 
+/// The member whose running store takes the place of this member's, because that neither serves nor has served beside it.
+pub(crate) fn prevailing(roll: &RollCall) -> Option<&str> {
+    let mine = roll.own.store.as_ref()?;
+    let Successor { host, store } = successors(roll).find(|it| it.store.is_current)?;
+    (!serves(roll, mine) && !is_disputed(roll, store, mine)).then_some(host)
+}
+
 /// The members that hold a store which `successor` claims to replace, and that `fits`.
 pub(super) fn originals(
     roll: &RollCall,

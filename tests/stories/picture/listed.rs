@@ -1,7 +1,7 @@
 //! The lines of a story about the members that the configuration lists.
 
 use howdah_core::ha::observation::{Listed, Observation};
-use howdah_core::member_state::{Data, Database, MemberState, RollCall, WalEnd};
+use howdah_core::member_state::{Data, Database, MemberState, RollCall, StoreCopy, WalEnd};
 use howdah_core::types::{Lsn, Timeline};
 
 use super::{MINE, OTHER, number, system_id};
@@ -44,9 +44,16 @@ fn member_state(text: &str) -> Result<Option<MemberState>, String> {
         "pending" => database(WalEnd::Pending),
         lsn => database(WalEnd::At(Timeline(1), Lsn(number(lsn)?))),
     };
+    let store = |identity: &str, replaces: &[&str]| StoreCopy {
+        identity: identity.to_owned(),
+        replaces: replaces.iter().map(ToString::to_string).collect(),
+        is_current: true,
+        ..StoreCopy::default()
+    };
+    let original = has("original").then(|| store("first", &[]));
     Ok(Some(MemberState {
         data,
-        store: None,
+        store: original.or(has("survivor").then(|| store("second", &["first"]))),
         has_served: has("served"),
         ..MemberState::default()
     }))

@@ -15,7 +15,7 @@ use crate::ha::memory::Memory;
 use crate::ha::observation::{Directory, Divergence, Listed, Observation, Position};
 use crate::ha::turn::{Choice, PASS, Turn};
 use crate::member_state::{
-    AWAY_TIMEOUT, Data, Database, Hosts, MemberState, RollCall, WalEnd, poll_interval,
+    AWAY_TIMEOUT, Data, Database, Hosts, MemberState, RollCall, WalEnd, poll_interval, successors,
 };
 use crate::types::{MemberName, Moment};
 
@@ -118,6 +118,11 @@ pub(super) fn before_election(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
         return PASS;
     }
     let choice = with_roll(turn, |turn, roll, since| {
+        // This member is about to join that one, and whatever it committed until then would be set aside.
+        if let Some(host) = successors::prevailing(roll) {
+            let host = host.to_owned();
+            return Some(Why::BetterCopy { host });
+        }
         let own = &own_database(turn, roll)?;
         other_databases(cluster, roll, own)
             .or_else(|| better_copy(turn, cluster, roll, own, since))

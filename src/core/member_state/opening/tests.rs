@@ -183,10 +183,23 @@ fn lost_hosts_give_way_to_a_serving_survivor_although_they_are_more_and_their_cl
     let returning = roll(lost(), Some(lost()), Some(survivor()));
     let left_behind = Some(Blocker::LeftBehind("c".to_owned()));
     assert_eq!(blocker(&returning, &nodes(), NOW), left_behind);
-    assert_eq!(while_running(&returning), left_behind);
+    assert_eq!(
+        blocker_while_running(&returning, &nodes(), LATER),
+        left_behind
+    );
     let surviving = roll(survivor(), Some(lost()), Some(lost()));
     assert_eq!(while_running(&surviving), None);
     assert_eq!(noted(&surviving), survivor());
+}
+
+#[test]
+fn a_running_member_does_not_give_way_while_its_cluster_may_be_promoting_a_leader() {
+    let electing = || with(open(original()), |it| it.is_current = true);
+    let meeting = roll(electing(), Some(electing()), Some(serving(successor())));
+    for seconds in [0, 5, 10] {
+        let contested = Duration::from_secs(seconds);
+        assert_eq!(blocker_while_running(&meeting, &nodes(), contested), None);
+    }
 }
 
 #[test]

@@ -509,11 +509,13 @@ pub(in crate::ha) fn members_to_ask(
         .members_under_last_leader()
         .values()
         .filter(|member| !cluster.members.contains_key(&member.name));
+    // A member that has shown more WAL is alive without its key. One slow answer must not cost those commits.
+    let ahead = (turn.memory.election.waits.catch_up.as_ref()).and_then(|it| it.ahead.as_ref());
     for (member, alive) in cluster
         .members
         .values()
         .map(|member| (member, true))
-        .chain(absent.map(|member| (member, false)))
+        .chain(absent.map(|member| (member, ahead == Some(&member.name))))
         .filter(|(member, _)| !is_dead(member))
     {
         let led = turn.memory.facts.last_leader() == Some(&member.name);

@@ -89,7 +89,7 @@ const REASONS: &[&str] = &[
     "ReplacedForSilence",
     "AwaitingReadmission",
     "ReadmittingStandbys",
-    "CutEnds",
+    "ResumingReceiving",
     "LeaderHeard",
     "HearingNobody",
     "AwaitingPreviousLease",

@@ -50,12 +50,8 @@ pub(super) fn fetch(
         since: now,
         position,
         moved: now,
-        ahead: None,
         source: None,
     });
-    if let Why::PeerAhead { peer, .. } = reason {
-        state.ahead = Some(peer.clone());
-    }
     if std::mem::replace(&mut state.position, position) != position {
         state.moved = now;
     }

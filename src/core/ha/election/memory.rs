@@ -50,8 +50,6 @@ pub(super) struct CatchUp {
     /// This standby's position, which it reached at `moved`.
     pub(super) position: Lsn,
     pub(super) moved: Moment,
-    /// The last member that has answered with more WAL.
-    pub(super) ahead: Option<MemberName>,
     /// The standby from which it receives.
     pub(super) source: Option<Upstream>,
 }

@@ -509,16 +509,10 @@ pub(in crate::ha) fn members_to_ask(
         .members_under_last_leader()
         .values()
         .filter(|member| !cluster.members.contains_key(&member.name));
-    // A member that has shown more WAL is alive without its key. One slow answer must not cost those commits.
-    let ahead = (turn.memory.election.waits.catch_up.as_ref()).and_then(|it| it.ahead.as_ref());
-    for (member, alive) in cluster
-        .members
-        .values()
-        .map(|member| (member, true))
-        .chain(absent.map(|member| (member, ahead == Some(&member.name))))
-        .filter(|(member, _)| !is_dead(member))
-    {
+    for member in (cluster.members.values().chain(absent)).filter(|member| !is_dead(member)) {
         let led = turn.memory.facts.last_leader() == Some(&member.name);
+        // A standby without a key may only be cut off from the store, and have the most WAL. A slow answer must not cost those commits.
+        let alive = !led || cluster.members.contains_key(&member.name);
         let candidate =
             request.is_some_and(|request| request.candidate.as_ref() == Some(&member.name));
         // A member that never leads does not vote either, unless it holds acknowledged commits. The last leader is always asked, because it may

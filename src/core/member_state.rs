@@ -31,6 +31,8 @@ pub struct MemberState {
     pub store: Option<StoreCopy>,
     /// The member's server has been a primary or has followed one since its agent started. So this is not a start of all members.
     pub has_served: bool,
+    /// The member has the leader key, and so may take writes at any moment.
+    pub has_key: bool,
     pub notes: Notes,
 }
 

@@ -86,7 +86,7 @@ pub fn blocker_while_running(
     let is_outvoted = roll.is_majority(competitors.0.len())
         || (!shares_store(&roll.own) && roll.answers().any(|(_, it)| is_original(it)));
     (successors::opponents(roll).map(Blocker::OriginalGoesOn))
-        .or_else(|| claimed_while_running(roll, contested))
+        .or_else(|| claimed_while_running(roll, store, contested))
         .or_else(|| left_behind(roll, store))
         .or_else(|| is_outvoted.then_some(Blocker::OtherCluster(competitors)))
 }
@@ -116,13 +116,20 @@ fn claimed(roll: &RollCall, store: &StoreCopy, waited: Duration) -> Option<Block
         .or_else(|| Some(Blocker::LeftBehind(host.to_owned())))
 }
 
-fn claimed_while_running(roll: &RollCall, contested: Duration) -> Option<Blocker> {
+fn claimed_while_running(
+    roll: &RollCall,
+    store: &StoreCopy,
+    contested: Duration,
+) -> Option<Blocker> {
     let Successor {
         host,
         store: theirs,
     } = successors::successors(roll).find(|it| it.store.is_current)?;
-    // One roll call is not enough: a cluster looks lost during each election of its store, and while its first leader is promoted. A member that
-    // left then would take the majority away, and with it the proof that the cluster has served.
+    // A member that left now could confirm the first commits and then take the majority away, and with it the proof that the cluster has served.
+    if successors::is_promoting(roll, store) {
+        return None;
+    }
+    // One roll call is not enough, because a cluster looks lost during each election of its store.
     let goes_on = contested >= SUCCESSOR_TIMEOUT || successors::is_held_by_most(roll, theirs);
     goes_on.then(|| match successors::prevailing(roll) {
         Some(_) => Blocker::LeftBehind(host.to_owned()),

@@ -27,6 +27,12 @@ pub(super) fn serves(roll: &RollCall, store: &StoreCopy) -> bool {
     holders(roll, store).any(MemberState::serves)
 }
 
+/// Whether a member has been elected, and has yet to serve.
+pub(super) fn is_promoting(roll: &RollCall, store: &StoreCopy) -> bool {
+    let is_current = |it: &MemberState| it.store.as_ref().is_some_and(|it| it.is_current);
+    holders(roll, store).any(|it| it.has_key && !it.has_served && is_current(it))
+}
+
 fn served_at(roll: &RollCall, store: &StoreCopy) -> Option<WallTime> {
     holders(roll, store)
         .filter_map(|it| it.notes.served_at)

@@ -40,6 +40,7 @@ pub fn render(member_state: &MemberState) -> Value {
         "data": data,
         "store": store,
         "has_served": member_state.has_served,
+        "has_key": member_state.has_key,
         "served_at": member_state.notes.served_at.map(|at| at.0),
         "disputed": member_state.notes.disputed,
     })
@@ -57,6 +58,7 @@ pub fn parse(value: &Value) -> Option<MemberState> {
         data,
         store: parse_store(&value["store"]),
         has_served: value["has_served"] == true,
+        has_key: value["has_key"] == true,
         notes: Notes {
             served_at: value["served_at"].as_i64().map(WallTime),
             disputed: list(&value["disputed"], text)

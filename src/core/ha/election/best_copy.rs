@@ -68,6 +68,7 @@ pub fn member_state(obs: &Observation, memory: &Memory, before: &MemberState) ->
         data: local.directory.holding(database),
         store: None,
         has_served,
+        has_key: obs.lease.is_some(),
         ..before.clone()
     }
 }

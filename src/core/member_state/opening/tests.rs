@@ -203,6 +203,24 @@ fn a_running_member_does_not_give_way_while_its_cluster_may_be_promoting_a_leade
 }
 
 #[test]
+fn a_promotion_is_awaited_however_long_it_takes_but_not_a_key_in_a_store_without_a_majority() {
+    let left_behind = Some(Blocker::LeftBehind("c".to_owned()));
+    for (has_key, is_current, expected) in [
+        (true, true, None),
+        (true, false, left_behind.clone()),
+        (false, true, left_behind),
+    ] {
+        let standby = || with(open(original()), |it| it.is_current = is_current);
+        let elected = MemberState {
+            has_key,
+            ..standby()
+        };
+        let meeting = roll(standby(), Some(elected), Some(serving(successor())));
+        assert_eq!(blocker_while_running(&meeting, &nodes(), LATER), expected);
+    }
+}
+
+#[test]
 fn a_successor_that_has_seen_its_original_serve_waits_even_while_that_is_away() {
     let healthy = || Some(serving(original()));
     let returning = roll(successor(), healthy(), None);

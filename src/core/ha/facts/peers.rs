@@ -12,7 +12,7 @@ use super::super::turn::Turn;
 
 /// How long a living member may take to answer (spec/ha.md §6.2).
 pub(in crate::ha) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a member whose key is gone may take to answer. It is most likely dead, and the election waits for it.
+/// How long the last leader may take to answer once its member key is gone. It is most likely dead, and the election waits for it.
 const ABSENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A candidate has almost caught up when its replay is at most this far behind. It replays that much in a fraction of the outage.

@@ -1,6 +1,7 @@
 //! What any release has stored opens whole. `tests/released/README.md` says what is in each archive.
 
 mod declared;
+mod marks;
 mod updates;
 
 use howdah_config::cluster_secret::ClusterSecret;

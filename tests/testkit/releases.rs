@@ -46,17 +46,8 @@ impl LastImage {
     fn with(lab: &Lab, program: &Path) -> LastImage {
         let name = format!("{}-last-release:latest", lab.network());
         let context = tempfile::tempdir().unwrap();
-        // The installed script blocks the signals to stop, and only this release's program unblocks them.
-        let script = crate::repository().join("docker/docker-entrypoint.sh");
-        for (from, to) in [(program, "howdah"), (&script, "docker-entrypoint.sh")] {
-            std::fs::copy(from, context.path().join(to)).unwrap();
-        }
-        // With a read-only root file system, the last release needs the link that its own image has.
-        let recipe = format!(
-            "FROM {}\nUSER 0\nCOPY howdah docker-entrypoint.sh /usr/local/bin/\n\
-             RUN rm -r /var/run/postgresql && ln -s /dev/shm/postgresql /var/run/postgresql\nUSER 999:999\n",
-            image()
-        );
+        std::fs::copy(program, context.path().join("howdah")).unwrap();
+        let recipe = format!("FROM {}\nCOPY howdah /usr/local/bin/\n", image());
         std::fs::write(context.path().join("Dockerfile"), recipe).unwrap();
         let context = context.path().to_str().unwrap();
         docker(&[

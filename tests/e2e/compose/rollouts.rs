@@ -32,11 +32,11 @@ fn the_last_releases_file_and_image_are_replaced_and_come_back() {
     demo.write_file(&old);
     demo.up("demo");
     demo.sql("demo", "CREATE TABLE kept ()").unwrap();
-    for (file, password) in [(new, "$(cat /secret/monitor)"), (old, "demo")] {
+    for file in [new, old] {
         demo.write_file(&file);
         demo.roll_out().unwrap();
         demo.await_check(|said| said.is_ok());
-        let login = format!("PGPASSWORD={password} psql -w -h howdah1 -U monitor app -c SELECT");
+        let login = "PGPASSWORD=$(cat /secret/monitor) psql -w -h howdah1 -U monitor app -c SELECT";
         demo.compose(&format!("exec -T howdah1 sh -c '{login}'"))
             .unwrap();
         demo.sql("demo", "TABLE kept").unwrap();

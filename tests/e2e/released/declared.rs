@@ -4,14 +4,14 @@ use super::{VOLUME, assert_kept, assert_whole, configuration, production_volumes
 use crate::cluster::{Node, TIMEOUT, await_healthy, await_quorum, primary};
 use crate::docker::{Container, Lab, docker, image, wait_until};
 
-pub(super) const NAMES: [&str; 3] = ["db1", "db2", "db3"];
+const NAMES: [&str; 3] = ["db1", "db2", "db3"];
 const SYSTEM: &str = "7727044740684800047";
 const KEPT: &str = "20270104-200009F";
 const GRANTS: &str = "select string_agg(member::regrole || ':' || roleid::regrole, ' ' order by member::regrole::text) \
                       from pg_auth_members where member in ('reports'::regrole, 'auditor'::regrole)";
 
 /// The members' variables, with this password for `shop` and this group for `reports` and `auditor`.
-pub(super) fn variables(password: &str, group: &str) -> Vec<String> {
+fn variables(password: &str, group: &str) -> Vec<String> {
     let fixed = [
         "PGBACKREST_REPO2_TYPE=posix",
         "PGBACKREST_REPO2_PATH=/backups/offsite",

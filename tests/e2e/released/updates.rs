@@ -8,7 +8,7 @@ use testkit::recorder::Recorder;
 use testkit::releases::LastImage;
 use testkit::safety::Rule;
 
-use super::declared::{NAMES, variables};
+use super::marks::{NAMES, variables};
 use super::{VOLUME, production_volumes};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_healthy, await_quorum};
 use crate::docker::{Lab, docker, image, wait_for, wait_until};
@@ -17,9 +17,8 @@ use crate::docker::{Lab, docker, image, wait_for, wait_until};
 fn members_of_the_last_release_and_of_this_build_take_over_from_each_other() {
     let lab = Lab::new("mixed");
     let (released, this) = (LastImage::build(&lab), image());
-    let stored = production_volumes(&lab, "a0f41f4a", NAMES);
+    let stored = production_volumes(&lab, "48fa97d0", NAMES);
     let mut settings = variables("second-word", "pg_read_all_data");
-    // The changelog's first step.
     settings.push("PATRONI_POOLER_PARAMETERS={pool_mode: transaction}".to_owned());
     let start = |at, image: &str| stored(at, image, &settings);
     let serves_a_crowd = |node: &Node| {

@@ -143,7 +143,7 @@ fn finds_open_port(member: &Container) -> bool {
 }
 
 #[test]
-fn the_embedded_store_closes_after_a_rollout_and_takes_a_new_volume_and_a_rollback() {
+fn the_embedded_store_stays_closed_in_a_rollout_and_takes_a_new_volume_and_a_rollback() {
     let cluster = Cluster::start_without_waiting("strangers-nat", Store::Raft, 0, &[]);
     let released = LastImage::build(&cluster.lab);
     let mut it = BehindNat::start(cluster, &released.0, &[]);
@@ -151,12 +151,9 @@ fn the_embedded_store_closes_after_a_rollout_and_takes_a_new_volume_and_a_rollba
     it.replace(first, &image(), &[], "first");
     it.replace(second, &image(), &[], "first");
     assert!(it.cluster.nodes[leader].is_primary());
-    assert!(finds_open_port(&it.members[first]));
-    it.replace(leader, &image(), &[], "first");
-    wait_until("the ports close", TIMEOUT, || {
-        !finds_open_port(&it.members[first])
-    });
+    assert!(!finds_open_port(&it.members[first]));
     assert_store_is_closed(&it.cluster.lab, "demo", "node1,node2,node3");
+    it.replace(leader, &image(), &[], "first");
 
     let standby = it.in_order()[0];
     it.replace(standby, &image(), &[], "second");
@@ -196,6 +193,8 @@ fn failsafe_mode_holds_in_every_stage_of_a_rollout_from_patroni_and_back() {
 
 fn failsafe_mode_holds(cluster: Cluster, older: &str, this: &str) {
     const SETTINGS: [&str; 1] = ["PATRONI_FAILSAFE_MODE=true"];
+    // Patroni sends no key, so the routes for members are open beside it.
+    let has_key = older != PATRONI;
     let mut it = BehindNat::start(cluster, older, &SETTINGS);
     // A standby restarts during the outage, and so has only its own disk to go by.
     let outlasts_the_store = |it: &BehindNat| {
@@ -227,7 +226,7 @@ fn failsafe_mode_holds(cluster: Cluster, older: &str, this: &str) {
     let [first, second, leader] = it.in_order();
     it.replace(first, this, &SETTINGS, "first");
     it.replace(second, this, &SETTINGS, "first");
-    assert_ne!(outlasts_the_store(&it), 401);
+    assert_eq!(outlasts_the_store(&it) == 401, has_key);
     assert_eq!(
         client::http(it.cluster.nodes[first].ip(), "POST", "/reload", "")
             .unwrap()
@@ -268,7 +267,7 @@ fn failsafe_mode_holds(cluster: Cluster, older: &str, this: &str) {
     ];
     it.members[second].exec(&switchover).unwrap();
     it.cluster.await_healthy();
-    assert_ne!(outlasts_the_store(&it), 401);
+    assert_eq!(outlasts_the_store(&it) == 401, has_key);
 }
 
 #[test]

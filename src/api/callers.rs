@@ -1,6 +1,6 @@
 //! Who may make changes if no protection is configured: this host, the cluster's members, and the superuser.
 //!
-//! Members and `patronictl` prove themselves with the key in the store. Members of Patroni and of Howdah 0.3.0 have none, and are known by their
+//! Members and `patronictl` prove themselves with the key in the store. Members of Patroni have none, and are known by their
 //! addresses. NAT hides those, so the routes that only members call stay open while there is such a member. A refusal there could stop a primary.
 
 use std::net::IpAddr;
@@ -76,8 +76,8 @@ impl Api {
             return true;
         }
         // Citus workers notify their coordinator.
-        let is_older = |group: &Cluster| group.members.values().any(|it| !it.sends_api_key);
-        matches!(path, "/citus" | "/mpp") && self.workers().await.values().any(is_older)
+        let has_patroni = |group: &Cluster| group.members.values().any(|it| !it.sends_api_key);
+        matches!(path, "/citus" | "/mpp") && self.workers().await.values().any(has_patroni)
     }
 
     async fn is_known_member(
@@ -118,12 +118,12 @@ impl Api {
     /// Says why strangers can call the routes of members, if they can.
     pub(super) fn open_routes(&self) -> Option<String> {
         let known = self.callers.borrow().clone()?.known;
-        let older = Vec::from_iter(known.without_key.keys().map(|it| it.as_str()));
+        let keyless = Vec::from_iter(known.without_key.keys().map(|it| it.as_str()));
         let why = match known.key {
             _ if self.live().rules.is_configured() => return None,
             None => "the store has no key for it".to_owned(),
-            Some(_) if older.is_empty() => return None,
-            Some(_) => format!("Patroni or an older Howdah runs on {}", older.join(", ")),
+            Some(_) if keyless.is_empty() => return None,
+            Some(_) => format!("Patroni runs on {}", keyless.join(", ")),
         };
         Some(format!(
             "every host can call the REST API's routes for members, because {why}"

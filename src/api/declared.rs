@@ -42,7 +42,7 @@ pub(super) async fn post(
 }
 
 /// `POST /declared`: this member's roles, for another that compares them with its own. They have fingerprints of passwords, so the route is never
-/// among those that stay open for older members.
+/// among those that stay open for members of Patroni.
 pub(super) async fn list(State(api): State<Arc<Api>>) -> Answer {
     let list = ask(&api, Some(APPLY_TIMEOUT), |reply| Command::DeclaredRoles {
         reply,

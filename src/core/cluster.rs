@@ -272,7 +272,7 @@ pub struct Member {
     pub disconnected: BTreeSet<MemberName>,
     /// Identifies the process that wrote this document (not in Patroni). Two processes with one name would take the leader key from each other.
     pub instance: Option<String>,
-    /// The member sends the [`ApiKey`] with its calls. Patroni and Howdah 0.3.0 do not.
+    /// The member sends the [`ApiKey`] with its calls. Patroni does not.
     pub sends_api_key: bool,
     /// Whether the member has stopped receiving the leader's WAL. With [`WalLink::Stopped`] it asks the leader to readmit it.
     pub wal_link: WalLink,

@@ -96,7 +96,7 @@ impl Session<'_> {
             routed_to(member, cluster, &peers)
         );
         let answer = answer.map_err(|why| failure(&why))?;
-        let answer = answer.ok_or_else(|| failure("it runs Patroni, or an earlier Howdah"))?;
+        let answer = answer.ok_or_else(|| failure("it runs Patroni"))?;
         let mut activity: readings::Activity =
             serde_json::from_value(answer).map_err(|error| failure(&error.to_string()))?;
         for session in &mut activity.sessions {

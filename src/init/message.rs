@@ -31,7 +31,7 @@ pub(super) enum Message {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // After an update of the package, the running init may be that of 0.3.0, which knows the message only by this word.
+            // After an update of the package, the running init may be that of the last release, which knows the message only by this word.
             Message::Deadline(deadline) => write!(f, "promise {}", deadline.0.as_nanos()),
             Message::Release => f.write_str("release"),
             Message::FreezeAt(Some(at)) => write!(f, "freeze {}", at.0.as_nanos()),

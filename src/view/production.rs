@@ -52,7 +52,6 @@ pub struct Facts {
     pub shared_memory: Option<u64>,
     pub ports: clients::Ports,
     /// The lines of pg_hba.conf that the pooler cannot follow.
-    #[serde(default)]
     pub lost_pooler_rules: std::collections::BTreeSet<usize>,
     /// The round trip to each other member, in milliseconds.
     pub round_trips: BTreeMap<String, u64>,
@@ -61,16 +60,12 @@ pub struct Facts {
     /// Sentences about variables that the cluster does not follow, and about clients that were refused.
     pub advice: Vec<String>,
     /// This member leads, and no standby confirms its commits.
-    #[serde(default)]
     pub are_commits_blocked: bool,
     /// A sentence for each database whose indexes were built with another collation version.
-    #[serde(default)]
     pub stale_collations: Vec<String>,
     /// A sentence about a database that this member cannot open.
-    #[serde(default)]
     pub lacking_locale: Option<String>,
     /// A sentence about a backup repository that is no volume.
-    #[serde(default)]
     pub vanishing_repository: Option<String>,
     /// A sentence about a volume that is full.
     pub full_disk: Option<String>,

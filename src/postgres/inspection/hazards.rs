@@ -13,7 +13,6 @@ pub struct Hazards {
     pub unwaiting_subscriptions: Vec<Subscription>,
     pub unwaiting_sessions: Vec<SessionDefault>,
     /// The WAL senders that share a member's name.
-    #[serde(default)]
     pub namesakes: Vec<senders::Namesakes>,
     /// How many queries this standby has cancelled because the primary removed rows that they needed. It is zero with `hot_standby_feedback`.
     pub cancelled_queries: u64,
@@ -37,7 +36,6 @@ pub struct Subscription {
     pub name: String,
     pub database: String,
     /// Its value is not PostgreSQL's default, so a user has chosen it.
-    #[serde(default)]
     pub declines: bool,
 }
 

@@ -32,7 +32,6 @@ pub struct Server {
     /// The first roles that log in with an MD5 password.
     pub md5_roles: Vec<String>,
     /// The agent's users whose password is the sample configuration's placeholder.
-    #[serde(default)]
     pub placeholder_roles: Vec<String>,
     /// A rule of pg_hba.conf accepts only SCRAM.
     pub asks_for_scram: bool,

@@ -30,8 +30,6 @@ const COLUMNS: &str = "rolname, rolcanlogin, rolpassword, rolvaliduntil";
 /// The role's attributes, which deny it these privileges even if it was given them in another way.
 const ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOREPLICATION NOBYPASSRLS NOINHERIT";
 
-/// The role's comment. A pooler of the last release that finds another one stops resetting its server connections.
-const COMMENT: &str = "Howdah pooler defaults: tls, reset";
 /// Whether the role `r` has its own right to connect to the current database.
 const MAY_CONNECT: &str = "EXISTS (SELECT FROM pg_catalog.pg_database d, pg_catalog.aclexplode(d.datacl) g WHERE d.datname = pg_catalog.current_database() AND g.grantee = r.oid AND g.privilege_type = 'CONNECT')";
 
@@ -88,30 +86,24 @@ pub async fn count_connections(client: &tokio_postgres::Client) -> anyhow::Resul
 /// Creates or repairs the role, which may read the passwords in the agent's database and in its own. Returns `true` if anything had to be changed.
 pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
     let agents = session(settings, &settings.database).await?;
-    let found = "SELECT pg_catalog.shobj_description(oid, 'pg_authid'), rolpassword, NOT rolsuper FROM pg_catalog.pg_authid WHERE rolname = $1::text";
+    let found =
+        "SELECT rolpassword, NOT rolsuper FROM pg_catalog.pg_authid WHERE rolname = $1::text";
     let found = agents.query(found, &[&ROLE]).await?;
     let role = quote_identifier(ROLE);
-    let commented = |before: &str| {
-        format!(
-            "BEGIN; SET LOCAL synchronous_commit = 'local'; {before} COMMENT ON ROLE {role} IS '{COMMENT}'; COMMIT"
-        )
-    };
     let mut can_log_in = false;
     if let Some(row) = found.first() {
-        if row.try_get::<_, Option<&str>>(0)? != Some(COMMENT) {
-            agents.execute(&commented("")).await?;
-        }
-        let stored: Option<&str> = row.try_get(1)?;
+        let stored: Option<&str> = row.try_get(0)?;
         // A stored password that cannot be compared is set again.
         let is_same = stored.and_then(|stored| is_password(stored, password.expose()));
-        can_log_in = is_same == Some(true) && row.try_get(2)?;
+        can_log_in = is_same == Some(true) && row.try_get(1)?;
     } else {
         // The database comes first, because only a missing role shows that the cluster is new to poolers.
         if !has_database(&agents, &format!("datname = '{ROLE}'")).await? {
             let create = format!("CREATE DATABASE {role} TEMPLATE template0 IS_TEMPLATE true");
             agents.execute(&create).await?;
         }
-        let create = commented(&format!("CREATE ROLE {role};"));
+        let create =
+            format!("BEGIN; SET LOCAL synchronous_commit = 'local'; CREATE ROLE {role}; COMMIT");
         agents.execute(&create).await?;
     }
     let mut has_granted = admit(&agents, &settings.database).await?;

@@ -64,10 +64,6 @@ pub(super) fn why_open(records: &BTreeMap<String, StoredKey>, is_witness: bool) 
                 format!("the member {name} is or was its client, and not one of its nodes")
             });
         }
-        if let Some(name) = member(key) {
-            let is_recorded = records.contains_key(&format!("{key}{SUFFIX}"));
-            return (!is_recorded).then(|| format!("the member {name} uses an older node"));
-        }
         let cluster = key
             .strip_suffix(Document::Initialize.key())
             .filter(|it| is_witness && it.ends_with('/'))?;

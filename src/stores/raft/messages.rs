@@ -62,13 +62,13 @@ pub(crate) enum Request {
         /// How long the caller waits, in milliseconds.
         budget: u64,
     },
-    /// Asks the leader to forget a node that is stopping. A node that is too old to know this request closes the connection.
+    /// Asks the leader to forget a node that is stopping.
     Resign {
         address: String,
     },
-    /// Asks for the nodes, and whether each answers. A node that is too old to know this request closes the connection.
+    /// Asks for the nodes, and whether each answers.
     Voters,
-    /// Asks to change the voters. A node that is too old to know this request closes the connection.
+    /// Asks to change the voters.
     ChangeVoters {
         change: VoterChange,
         /// Whether another node has already forwarded this request.
@@ -136,9 +136,6 @@ pub(crate) struct Status {
     pub(crate) hears_leader: bool,
     /// The leader that the node hears and cannot call.
     pub(crate) cannot_reach: Option<NodeId>,
-    /// Always sent as true. A node of 0.3.0 sends [`Request::LeadFor`] and [`Request::HandOver`] only to one that says so.
-    #[serde(skip_deserializing)]
-    pub(crate) mends_links: bool,
 }
 
 /// What a node answers.
@@ -176,8 +173,8 @@ pub(crate) enum Reply {
     NotLeader,
     /// The request failed, or its outcome is unknown.
     Failed(String),
-    /// Answers `Propose` if the command was not executed and never will be. Only clients get this reply. A node that forwards a command has either
-    /// checked it already or is too old to know this variant.
+    /// Answers `Propose` if the command was not executed and never will be. Only clients get this reply. A node that forwards a command has
+    /// checked it already.
     Rejected(String),
 }
 

@@ -42,7 +42,7 @@ const SECRET_MISMATCH: &str = "its secret (raft.password) is another one";
 /// Why a side without a secret refuses one that has a secret.
 const UNEXPECTED_SECRET: &str = "it has a secret (raft.password) and this side has none";
 /// Why a peer with a secret and without a key agreement is refused.
-const FIRST_PROTOCOL: &str = "the store's first protocol is refused, because it lets an eavesdropper guess raft.password; update the older node to Howdah 0.3.0 first, or stop all members and update them together";
+const FIRST_PROTOCOL: &str = "the store's first protocol is refused, because it lets an eavesdropper guess raft.password; stop all members, and update them together";
 
 /// What one side says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,8 +69,8 @@ pub(crate) struct Introduction {
     /// The sender's first message of the key agreement. It is sent only with a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agreement: Option<String>,
-    /// Whether the sender answers [`dial_back`]. A node of 0.3.0 does not.
-    #[serde(default)]
+    /// Always sent as true. A node of the last release admits everybody while a peer omits it.
+    #[serde(skip_deserializing)]
     pub vouches: bool,
     /// A random value of the calling node's process. It is sent only without a secret, and never to a caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,8 +80,8 @@ pub(crate) struct Introduction {
     pub asks_about: Option<Token>,
 }
 
-/// What a node without a secret is recognised by. The default is no node's.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// What a node without a secret is recognised by.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Token(String);
 
 impl Token {
@@ -147,11 +147,11 @@ pub(crate) struct Connection {
     pub peer: Introduction,
 }
 
-/// Asks the node at the other end whether `token` is its own. Returns `None` if it is too old to know the question.
+/// Asks the node at the other end whether `token` is its own.
 ///
 /// # Errors
-/// Fails if no node answers, or if an old one refuses.
-pub(crate) async fn dial_back(stream: TcpStream, token: Token) -> io::Result<Option<bool>> {
+/// Fails if no node answers.
+pub(crate) async fn dial_back(stream: TcpStream, token: Token) -> io::Result<bool> {
     let (mut reader, mut writer) = split(stream)?;
     let question = Introduction {
         address: "dial-back".to_owned(),
@@ -160,10 +160,9 @@ pub(crate) async fn dial_back(stream: TcpStream, token: Token) -> io::Result<Opt
     };
     writer.greet(&question).await?;
     match reader.greeting::<Answer>().await?.0 {
-        Answer::IsMine(is_mine) => Ok(Some(is_mine)),
-        Answer::Introduction(_) => Ok(None),
+        Answer::IsMine(is_mine) => Ok(is_mine),
         Answer::Refused(why) => Err(refused_by_peer(&why)),
-        Answer::Proof(_) => Err(invalid("out of order")),
+        Answer::Introduction(_) | Answer::Proof(_) => Err(invalid("out of order")),
     }
 }
 

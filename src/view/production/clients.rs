@@ -12,7 +12,6 @@ pub struct Ports {
     /// What the pooler has last reported, if one is configured.
     pub pooler: Option<PoolerState>,
     /// A client of the pooler waits until another one disconnects.
-    #[serde(default)]
     pub blocks_clients: bool,
 }
 

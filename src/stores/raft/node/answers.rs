@@ -23,7 +23,6 @@ impl Node {
                     hears_leader: false,
                     cannot_reach: None,
                     configured: self.settings().configured(),
-                    mends_links: true,
                 }),
                 _ => Reply::Failed("this node is not running yet".to_owned()),
             };
@@ -93,7 +92,6 @@ impl Node {
                         Stage::Founding
                     },
                     configured: self.settings().configured(),
-                    mends_links: true,
                 })
             }
             Request::Admit {

@@ -3,7 +3,7 @@
 //! A caller is another node if it comes from that node's address. NAT hides the address, so a node also sends a random token, and the callee dials
 //! the node's address and asks whether the token is its own. That needs nothing on disk, so a node with a new volume is admitted like any other.
 //!
-//! A node of 0.3.0 cannot answer that question, so everybody is admitted while there is one. `member_records` has the other reason for that.
+//! `member_records` says when everybody is admitted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -37,7 +37,6 @@ const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// What this node has found at another node's address.
 #[derive(Default)]
 struct Found {
-    is_older: bool,
     has_password: bool,
     token: Option<Token>,
 }
@@ -67,8 +66,7 @@ impl Callers {
     /// Notes the answer of a node that this one has called. What a caller says about itself proves nothing.
     pub(super) fn note_answer(&self, address: &str, node: &Introduction) {
         let mut found = lock(&self.found);
-        let found = found.entry(address.to_owned()).or_default();
-        (found.is_older, found.has_password) = (!node.vouches, node.secured);
+        found.entry(address.to_owned()).or_default().has_password = node.secured;
     }
 
     pub(super) fn invite(&self, address: &str, is_invited: bool) {
@@ -128,9 +126,7 @@ impl Node {
         let is_open = self.why_open().is_some();
         for node in &nodes {
             checks.push(Either::Left(has_address(node, from)));
-            // An older node may have been updated since this one last called it.
-            if !is_open || self.is_older(node) {
-                let token = caller.token.as_ref().filter(|_| *node == caller.address);
+            if let Some(token) = caller.token.as_ref().filter(|_| *node == caller.address) {
                 checks.push(Either::Right(self.vouches(node, token)));
             }
         }
@@ -156,24 +152,20 @@ impl Node {
         Some(Admitted::Stranger)
     }
 
-    /// Asks the node whether `token` is its own, and notes whether it is too old to say.
-    async fn vouches(&self, node: &str, token: Option<&Token>) -> bool {
+    /// Asks the node whether `token` is its own.
+    async fn vouches(&self, node: &str, token: &Token) -> bool {
         let asking = async {
             let dialled = self.dialled(node);
             let (host, port) = dial::parts(&dialled)?;
             let stream = dial::dial(host, port, self.settings().connection_timeout).await?;
-            dial_back(stream, token.cloned().unwrap_or_default()).await
+            dial_back(stream, token.clone()).await
         };
-        let Ok(answer) = asking.await else {
-            return false;
-        };
-        let mut found = lock(&self.who.callers.found);
-        let found = found.entry(node.to_owned()).or_default();
-        found.is_older = answer.is_none();
-        if answer == Some(true) {
-            found.token = token.cloned();
+        let is_its_own = asking.await.unwrap_or(false);
+        if is_its_own {
+            let mut found = lock(&self.who.callers.found);
+            found.entry(node.to_owned()).or_default().token = Some(token.clone());
         }
-        answer == Some(true)
+        is_its_own
     }
 
     fn other_nodes(&self) -> BTreeSet<String> {
@@ -187,16 +179,7 @@ impl Node {
         nodes
     }
 
-    fn is_older(&self, node: &str) -> bool {
-        lock(&self.who.callers.found)
-            .get(node)
-            .is_some_and(|it| it.is_older)
-    }
-
     fn why_open(&self) -> Option<String> {
-        if let Some(node) = self.other_nodes().into_iter().find(|it| self.is_older(it)) {
-            return Some(format!("the node {node} runs an older Howdah"));
-        }
         let is_witness = self.settings().cluster.is_empty();
         self.shared()
             .read(|it| member_records::why_open(&it.state.records, is_witness))

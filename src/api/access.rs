@@ -9,6 +9,7 @@ use axum::http::uri::Authority;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use howdah_core::cluster::Cluster;
 use howdah_core::types::Moment;
+use howdah_support::socket_owner::LocalConnection;
 use howdah_view::node::NodeView;
 
 use super::{ApiSettings, VerifyClient};
@@ -57,8 +58,15 @@ pub(crate) struct Refused(pub u16, pub(crate) &'static str);
 /// The refusal of a member without configured protection.
 pub(crate) const STRANGER: Refused = Refused(
     401,
-    "This needs the name and password of PostgreSQL's superuser (curl -u postgres), or the patronictl of this release. \
+    "This needs the name and password of PostgreSQL's superuser (curl -u postgres), or patronictl. \
      To admit other callers, list their addresses in PATRONI_RESTAPI_ALLOWLIST, or set PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD",
+);
+
+/// The refusal of a password that no PostgreSQL can confirm.
+pub(crate) const UNCHECKED: Refused = Refused(
+    503,
+    "The password cannot be checked, because neither the leader's PostgreSQL nor this member's answers. \
+     Try again, or run patronictl on a member. PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD work without PostgreSQL",
 );
 
 /// What is known about the caller.
@@ -68,6 +76,19 @@ pub struct Caller {
     pub(crate) has_certificate: bool,
     /// The connection is plain although the port has TLS.
     pub(crate) avoids_tls: bool,
+    /// The connection, if it comes from loopback. A port forwarder makes strangers arrive from this host's other addresses.
+    pub(crate) local: Option<LocalConnection>,
+}
+
+impl Caller {
+    /// Whether the caller is a process that could read this member's files anyway.
+    pub(crate) async fn is_own_user_or_root(self) -> bool {
+        let Some(local) = self.local else {
+            return false;
+        };
+        let looking = tokio::task::spawn_blocking(move || local.is_of_own_user_or_root());
+        looking.await.unwrap_or(false)
+    }
 }
 
 /// The rules in force.
@@ -79,8 +100,6 @@ pub(crate) struct Rules {
     certificate_wanted: bool,
     /// The whole header value that must be sent.
     expected: Option<String>,
-    /// The same for the superuser, who counts only if nothing else is configured.
-    superuser: Option<String>,
     /// The host names that the settings give to this node.
     names: Vec<String>,
 }
@@ -101,7 +120,6 @@ impl Rules {
             include_members: settings.allowlist_include_members,
             certificate_wanted: verify != VerifyClient::None,
             expected,
-            superuser: settings.superuser.as_ref().map(|it| it.header()),
             names: [Some(&settings.listen), settings.connect_address.as_ref()]
                 .into_iter()
                 .flatten()
@@ -116,10 +134,6 @@ impl Rules {
             || self.certificate_wanted
             || self.allowlist_given
             || self.include_members
-    }
-
-    pub(crate) fn is_superuser(&self, headers: &HeaderMap) -> bool {
-        carries(headers, self.superuser.as_deref())
     }
 
     /// Guarded calls need a user and a password.
@@ -317,6 +331,7 @@ mod tests {
             address: peer.parse().unwrap(),
             has_certificate: false,
             avoids_tls: false,
+            local: None,
         };
         rules
             .check(
@@ -372,6 +387,7 @@ mod tests {
                 address: peer.parse().unwrap(),
                 has_certificate: false,
                 avoids_tls: false,
+                local: None,
             };
             let headers = HeaderMap::new();
             rules

@@ -40,6 +40,7 @@ mod routing;
 mod settings;
 mod start;
 pub mod status;
+mod superuser;
 mod tickets;
 mod tls;
 mod upgrade;
@@ -190,6 +191,7 @@ pub struct Api {
     router_counters: Mutex<Option<(Moment, RouterCounters)>>,
     router: OnceLock<Router>,
     callers: callers::SharedCallers,
+    password_checks: tokio::sync::Mutex<()>,
 }
 
 /// The caller and the connection of a request. It is passed to handlers as an extension.
@@ -276,11 +278,15 @@ impl Api {
             let address = caller.address.to_canonical();
             let audience = routes::audience(&request.method, path.trim_start_matches('/'));
             let audience = audience.unwrap_or(routes::Audience::Operators);
-            // Only loopback is this host, because a port forwarder makes strangers arrive from the host's own address.
-            let is_admitted = address.is_loopback()
-                || rules.is_superuser(headers)
-                || self.is_member(address, headers, path, audience).await;
-            return is_admitted.then_some(()).ok_or(access::STRANGER);
+            if self.has_api_key(headers) || caller.is_own_user_or_root().await {
+                return Ok(());
+            }
+            return match self.is_superuser(headers).await {
+                Some(true) => Ok(()),
+                _ if self.is_member(address, headers, path, audience).await => Ok(()),
+                Some(false) => Err(access::STRANGER),
+                None => Err(access::UNCHECKED),
+            };
         }
         let members = match path {
             "/failsafe" => AllowedMembers::FailsafeTopology,

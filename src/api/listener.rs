@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use axum::body::Body;
 use axum::http::Response;
 use howdah_support::clock;
+use howdah_support::socket_owner::LocalConnection;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -153,6 +154,7 @@ impl Listener {
                 address: peer,
                 has_certificate: false,
                 avoids_tls,
+                local: local_connection(&stream, peer),
             },
         );
         let watch = |stream: &TcpStream, mark: &Arc<ConnectionState>| {
@@ -171,6 +173,14 @@ impl Listener {
             }),
         };
     }
+}
+
+fn local_connection(stream: &TcpStream, peer: IpAddr) -> Option<LocalConnection> {
+    peer.to_canonical().is_loopback().then_some(())?;
+    Some(LocalConnection {
+        client: stream.peer_addr().ok()?,
+        server: stream.local_addr().ok()?,
+    })
 }
 
 /// Whether the first byte that has arrived is not that of a TLS handshake.

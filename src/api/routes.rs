@@ -9,9 +9,9 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 
 use self::Audience::{Anyone, Members, Operators};
 use super::{
-    Api, actions, activity, backups, dashboard, declared, dynamic, explain, extraction, guard,
-    lifeline, members_lease, moving, overview, prewarm, production, replication, routing,
-    unsupported, upgrade,
+    Api, actions, activity, backups, callers, dashboard, declared, dynamic, explain, extraction,
+    guard, lifeline, members_lease, moving, overview, prewarm, production, replication, routing,
+    superuser, unsupported, upgrade,
 };
 
 /// Who calls a route.
@@ -42,6 +42,9 @@ const ROUTES: &[(&str, &str, Audience, Handler)] = &[
     ("GET", "upgrade", Anyone, |it| on(it, upgrade::get)),
     ("GET", "ui", Anyone, |it| on(it, dashboard::get)),
     ("GET", "router", Anyone, |it| on(it, routing::get)),
+    ("GET", "store_token", Anyone, |it| {
+        on(it, callers::store_token)
+    }),
     ("PATCH", "config", Operators, |it| on(it, dynamic::patch)),
     ("PUT", "config", Operators, |it| on(it, dynamic::put)),
     ("POST", "config", Operators, |it| on(it, dynamic::check)),
@@ -75,6 +78,7 @@ const ROUTES: &[(&str, &str, Audience, Handler)] = &[
     ("POST", "reindex", Operators, |it| on(it, upgrade::reindex)),
     ("POST", "apply", Operators, |it| on(it, declared::post)),
     ("POST", "declared", Operators, |it| on(it, declared::list)),
+    ("POST", "superuser", Operators, |it| on(it, superuser::post)),
     ("POST", "sigterm", Operators, |it| on(it, actions::sigterm)),
     ("POST", "ui", Operators, |it| on(it, dashboard::post)),
     ("POST", "check", Operators, |it| on(it, production::post)),

@@ -23,8 +23,6 @@ pub struct ApiSettings {
     pub connect_address: Option<String>,
     /// User and password that guarded calls need.
     pub authentication: Option<BasicAuth>,
-    /// See [`config::RestApi::superuser`].
-    pub superuser: Option<BasicAuth>,
     /// Where the key of the API is kept.
     pub data_dir: Option<std::path::PathBuf>,
     /// Present exactly when `certfile` is non-empty.
@@ -60,7 +58,6 @@ impl Default for ApiSettings {
             may_listen_elsewhere: false,
             connect_address: None,
             authentication: None,
-            superuser: None,
             data_dir: None,
             tls: None,
             allowlist: Vec::new(),
@@ -112,7 +109,6 @@ impl ApiSettings {
             may_listen_elsewhere: config.bootstrap.is_alone,
             connect_address: Some(rest.connect_address.to_string()),
             authentication: rest.authentication.clone(),
-            superuser: rest.superuser.clone(),
             data_dir: Some(config.postgresql.data_dir.clone()),
             tls,
             allowlist: rest.allowlist.clone(),

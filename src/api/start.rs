@@ -72,6 +72,7 @@ pub async fn bind(
         router_report: Mutex::new(None),
         router_counters: Mutex::new(None),
         router: OnceLock::new(),
+        password_checks: Default::default(),
         callers: watch::Sender::new(None),
     });
     let _ = api.router.set(routes::router(&api)?);

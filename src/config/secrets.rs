@@ -16,7 +16,7 @@ use rand::distr::Alphanumeric;
 use serde_json::{Map, Value};
 
 use super::superusers::Superusers;
-use super::{BasicAuth, Config, Environment, parent_of};
+use super::{Config, Environment, parent_of};
 
 /// Name of the file beside the data directory.
 pub const FILE_NAME: &str = "howdah-secrets.json";
@@ -111,23 +111,6 @@ impl fmt::Display for Origin {
 /// Fails if the file cannot be read, written or parsed, or if another user may have written it. Also fails if throwaway mode is set for data that was
 /// not created in it.
 pub fn complete(
-    config: &mut Config,
-    superusers: Option<&Superusers>,
-) -> Result<Origin, SecretsError> {
-    let origin = complete_passwords(config, superusers)?;
-    let superuser = config.postgresql.authentication.superuser.clone();
-    // A password that was changed in the database may have leaked, and must not keep working here.
-    let is_current = |(name, password): &(String, Secret)| {
-        superusers.and_then(|it| it.is_password(name, password.expose())) != Some(false)
-    };
-    config.restapi.superuser = (superuser.username.zip(superuser.password))
-        .filter(|(_, password)| !password.expose().is_empty())
-        .filter(is_current)
-        .map(|(username, password)| BasicAuth { username, password });
-    Ok(origin)
-}
-
-fn complete_passwords(
     config: &mut Config,
     superusers: Option<&Superusers>,
 ) -> Result<Origin, SecretsError> {

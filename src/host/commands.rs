@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use howdah_core::timestamps;
 use howdah_member::agent::commands::send;
+use howdah_postgres::inspection::superuser;
 use howdah_postgres::upkeep::idle;
 use howdah_postgres::wal::senders;
 use howdah_support::clock;
@@ -56,6 +57,16 @@ impl Host {
             Command::Facts { logs_in, reply } => {
                 let facts = self.production_facts(agent, logs_in);
                 tokio::task::spawn_local(async move { send(reply, facts.await) });
+                false
+            }
+            Command::IsSuperuser { credentials, reply } => {
+                let settings = self.task_settings.postgres.borrow().clone();
+                tokio::task::spawn_local(async move {
+                    match superuser::has_password(&settings, credentials).await {
+                        Ok(verdict) => send(reply, verdict),
+                        Err(error) => tracing::debug!("cannot check a password: {error}"),
+                    }
+                });
                 false
             }
             Command::DeclaredRoles { reply } => {

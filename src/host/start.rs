@@ -87,7 +87,7 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             renewing,
         );
     }
-    let lock = take_volume(config, &api, &mut signals).await?;
+    let lock = take_volume(config, &mut signals).await?;
     howdah_backup::task::follow_archive(config);
     howdah_backup::task::configure(config);
     let mut settings = InitialSettings::read(config, &guard);
@@ -234,11 +234,7 @@ async fn open_api(
 }
 
 /// Locks the data directory, and then completes the passwords, which are the first thing that is written to the volume.
-async fn take_volume(
-    config: &mut Config,
-    api: &OpenApi,
-    signals: &mut Signals,
-) -> anyhow::Result<DirectoryLock> {
+async fn take_volume(config: &mut Config, signals: &mut Signals) -> anyhow::Result<DirectoryLock> {
     let lock = DirectoryLock::default();
     let (as_configured, _) = Effective::build(config, &Dynamic::default(), None);
     // Nothing is written before this, because the data directory may lie inside the user's cluster.
@@ -264,8 +260,6 @@ async fn take_volume(
     let volume = retry_while_transient(|| ready(passwords(config)));
     let origin = unless_stopped(signals, volume).await??;
     tracing::info!("{origin}");
-    api.settings
-        .send_replace(Arc::new(ApiSettings::from_config(config)));
     Ok(lock)
 }
 

@@ -9,4 +9,5 @@ pub mod observe;
 pub mod production;
 mod statement_text;
 pub mod status;
+pub mod superuser;
 pub mod usage;

@@ -57,6 +57,11 @@ pub trait Backend: Dcs {
         None
     }
 
+    /// The digest of the token by which the embedded store recognises this member, if that is only its client.
+    fn token_digest(&self) -> Option<String> {
+        None
+    }
+
     /// This member's copy of the embedded store, once it has one.
     fn copy(&self) -> Option<howdah_core::member_state::StoreCopy> {
         None

@@ -73,9 +73,10 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
             }
             let mut addresses = section.partner_addrs.clone();
             addresses.splice(0..0, own_node(section));
-            let (password, other) = (section.password.clone(), section.other_password.clone());
+            let passwords = [section.password.clone(), section.other_password.clone()];
+            let api_url = config.restapi.has_fixed_address.then(|| config.api_url());
             Ok(super::raft::client_with_passwords(
-                addresses, password, other, identity,
+                addresses, passwords, identity, api_url,
             ))
         }
         #[cfg(not(feature = "all-stores"))]

@@ -47,7 +47,7 @@ use self::client::Client;
 use self::messages::{Reply, Request};
 use self::node::Running;
 use self::state::{Action, Change, Command, Guard, Outcome, StoredKey};
-use self::transport::{Credentials, Introduction};
+use self::transport::{ClientMember, Credentials, Introduction};
 use super::calls::{SharedTimings, nameless};
 use super::voters::{StoreNode, VoterChange};
 use crate::Store;
@@ -247,19 +247,23 @@ pub async fn open(settings: NodeSettings, identity: &Identity) -> anyhow::Result
 /// Returns a store for a process that is not a Raft node (`ctl`). It connects at the first call, to whichever address answers.
 #[must_use]
 pub fn client(addresses: Vec<String>, password: Option<Secret>, identity: &Identity) -> Store {
-    client_with_passwords(addresses, password, None, identity)
+    client_with_passwords(addresses, [password, None], identity, None)
 }
 
-/// Like [`client`], with a second password for nodes that refuse the first.
+/// Like [`client`], with a second password for nodes that refuse the first. `api_url` is the configured URL of the member that `identity` names.
 #[must_use]
 pub(crate) fn client_with_passwords(
     addresses: Vec<String>,
-    password: Option<Secret>,
-    other_password: Option<Secret>,
+    passwords: [Option<Secret>; 2],
     identity: &Identity,
+    api_url: Option<String>,
 ) -> Store {
     let name = format!("raft {}", addresses.join(","));
-    let client = Client::new(addresses, password, other_password, identity.base.clone());
+    let member = identity.name.as_ref().map(|name| ClientMember {
+        key: Keys::of(identity).member(name),
+        api_url,
+    });
+    let client = Client::new(addresses, passwords, identity.base.clone(), member);
     Arc::new(RaftStore::new(Access::Client(client), identity, name))
 }
 
@@ -677,6 +681,13 @@ impl super::Backend for RaftStore {
         }
     }
 
+    fn token_digest(&self) -> Option<String> {
+        match &self.access {
+            Access::Member(_) => None,
+            Access::Client(client) => client.token_digest(),
+        }
+    }
+
     fn copy(&self) -> Option<howdah_core::member_state::StoreCopy> {
         match &self.access {
             Access::Member(running) => running.node.copy(),
@@ -735,7 +746,12 @@ pub struct ExternalClient(Client);
 impl ExternalClient {
     #[must_use]
     pub fn new(addresses: Vec<String>, password: Option<Secret>) -> Self {
-        ExternalClient(Client::new(addresses, password, None, String::new()))
+        ExternalClient(Client::new(
+            addresses,
+            [password, None],
+            String::new(),
+            None,
+        ))
     }
 
     async fn act(&self, changes: Vec<Change>) -> Result<(), String> {

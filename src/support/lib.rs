@@ -19,6 +19,7 @@ pub mod remedies;
 pub mod resident;
 pub mod signals;
 pub mod silent_peers;
+pub mod socket_owner;
 pub mod stop_signals;
 pub mod systemd;
 pub mod telemetry;

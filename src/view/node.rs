@@ -557,6 +557,11 @@ pub enum Command {
         confirmed: Option<String>,
         reply: oneshot::Sender<Result<howdah_postgres::declared::Outcome, String>>,
     },
+    /// Check a name and password against the local PostgreSQL's superuser. There is no reply if the server cannot be asked.
+    IsSuperuser {
+        credentials: howdah_config::BasicAuth,
+        reply: oneshot::Sender<bool>,
+    },
     /// Tell another member this one's declared roles.
     DeclaredRoles {
         reply: oneshot::Sender<Result<howdah_postgres::declared::List, String>>,

@@ -13,12 +13,23 @@ use testkit::containers::production::{MEMBERS, await_whole, member_options};
 
 use crate::client::{self, block_on};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, one_off};
-use crate::docker::{Container, Lab, image, wait_until};
+use crate::docker::{Container, Lab, image, try_docker, wait_until};
 
 /// The routes that have been found to show no secret. Read what a new one shows before you add it.
-const OPEN_ROUTES: [&str; 12] = [
-    "backups", "cluster", "config", "explain", "failsafe", "history", "metrics", "overview",
-    "patroni", "router", "ui", "upgrade",
+const OPEN_ROUTES: [&str; 13] = [
+    "backups",
+    "cluster",
+    "config",
+    "explain",
+    "failsafe",
+    "history",
+    "metrics",
+    "overview",
+    "patroni",
+    "router",
+    "store_token",
+    "ui",
+    "upgrade",
 ];
 /// Every secret of these tests has one of these words in it.
 const SECRETS: [&str; 3] = ["hush", "-secret", "chaos"];
@@ -178,8 +189,49 @@ fn a_lone_container_stays_closed_with_a_variable_and_behind_a_port_forwarder() {
     };
     from_within("127.0.0.1:8008").unwrap();
 
+    let as_user = |user: &str, credentials: &str| {
+        let user = format!("--user={user}");
+        let curl = format!("curl -fsS --noproxy '*' {credentials} -XPOST 127.0.0.1:8008/reload");
+        try_docker(&["exec", &user, &node.container.full, "sh", "-c", &curl])
+    };
+    as_user("999", "").unwrap();
+    assert!(as_user("4321", "").unwrap_err().contains("401"));
+    as_user("4321", "-u postgres:super-secret").unwrap();
+
     let _forwarder = forward(&lab, &node.container, 8008);
     assert!(from_within("127.0.0.1:9000").unwrap_err().contains("401"));
+}
+
+#[test]
+fn only_the_superusers_present_password_opens_the_api() {
+    let cluster = Cluster::start("strangers-revoked", Store::Raft, 2, &[]);
+    let leader = cluster.primary();
+    let standby = cluster.others(leader)[0];
+    let run = |node: &Node, statement: &str| {
+        let psql = ["psql", "-U", "postgres", "-Xc", statement];
+        node.container.exec(&psql).unwrap()
+    };
+    let statuses = |password: &str| {
+        [leader, standby].map(|node| {
+            let answer = client::http_as_superuser(password, node.ip(), "POST", "/reload", "");
+            answer.unwrap().0
+        })
+    };
+    assert_eq!(statuses(&leader.password), [202; 2]);
+    // The standby's own catalog keeps the old password.
+    run(standby, "SELECT pg_wal_replay_pause()");
+    for (method, password) in [("scram-sha-256", "second: wörd"), ("md5", "third")] {
+        run(
+            leader,
+            &format!(
+                "SET password_encryption = '{method}'; ALTER ROLE postgres PASSWORD '{password}'"
+            ),
+        );
+        assert_eq!(statuses(&leader.password), [401; 2]);
+        assert_eq!(statuses(password), [202; 2]);
+    }
+    run(leader, "ALTER ROLE postgres VALID UNTIL '2020-01-01'");
+    assert_eq!(statuses("third"), [401; 2]);
 }
 
 /// Forwards port 9000 of the container to `port` at the container's own address, as rootless Podman does.

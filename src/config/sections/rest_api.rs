@@ -28,6 +28,18 @@ impl BasicAuth {
             base64::engine::general_purpose::STANDARD.encode(pair)
         )
     }
+
+    /// Reads such a header.
+    #[must_use]
+    pub fn from_header(header: &str) -> Option<BasicAuth> {
+        let pair = base64::engine::general_purpose::STANDARD.decode(header.strip_prefix("Basic ")?);
+        let pair = String::from_utf8(pair.ok()?).ok()?;
+        let (username, password) = pair.split_once(':')?;
+        Some(BasicAuth {
+            username: username.to_owned(),
+            password: Secret::new(password),
+        })
+    }
 }
 
 /// Which requests need a client certificate.
@@ -55,10 +67,10 @@ pub struct RestApi {
     pub listen: HostPort,
     /// The address at which others reach the API. It always has a port.
     pub connect_address: HostPort,
+    /// `connect_address` is configured, or that of `listen`. Otherwise it is this host's present address.
+    pub has_fixed_address: bool,
     /// The credentials that unsafe (state-changing) requests must carry.
     pub authentication: Option<BasicAuth>,
-    /// The superuser's name and password, once they are known. They admit a caller from another host if no protection is configured.
-    pub superuser: Option<BasicAuth>,
     /// The server certificate, which turns HTTPS on.
     pub certfile: Option<PathBuf>,
     /// Server key.
@@ -164,7 +176,12 @@ pub(super) fn rest_api(reader: &mut Reader<'_>, host: &super::super::Host) -> Op
         ("minimal", ServerTokens::Minimal),
         ("productonly", ServerTokens::ProductOnly),
     ];
+    let hosts = listen.iter().zip(&connect);
     let api = RestApi {
+        has_fixed_address: reader.get("restapi.connect_address").is_some()
+            || hosts
+                .into_iter()
+                .any(|(listen, connect)| listen.host == connect.host),
         listen: listen.unwrap_or(HostPort {
             host: String::new(),
             port: None,
@@ -201,7 +218,6 @@ pub(super) fn rest_api(reader: &mut Reader<'_>, host: &super::super::Host) -> Op
         server_tokens: reader
             .word("restapi.server_tokens", &tokens)
             .unwrap_or(ServerTokens::Original),
-        superuser: None,
         primary_when_writable: reader
             .word(
                 "restapi.primary_when",

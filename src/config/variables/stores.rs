@@ -19,7 +19,7 @@ pub(super) fn add(rows: &mut Rows) {
         .computed("`raft` beside the data directory")
         .about("Directory of the embedded store.");
     rows.add("raft.password", Text)
-        .about("Shared password of the store's nodes and clients. Without one, only the nodes are admitted.");
+        .about("Shared password of the store's nodes and clients. Without one, only the nodes and the members that they know are admitted.");
     rows.add("raft.other_password", Text)
         .about("A second password, which is accepted too, and tried if the first is refused. Use it to [rotate the password](operations.md#rotate-passwords).");
     rows.add("raft.min_timeout", Real)

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::messages::{Reply, Request};
 use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Outcome, RequestId, StoredKey};
-use super::transport::{Credentials, Introduction};
+use super::transport::{ClientMember, Credentials, Introduction, Token};
 
 /// How long to wait for one node's answer before asking the next node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,21 +59,29 @@ impl Client {
         self.reach.troubles.is_refused()
     }
 
-    /// Creates a client without connecting yet.
+    /// The digest of the token with which a member introduces itself.
+    pub(crate) fn token_digest(&self) -> Option<String> {
+        let token = (self.reach.credentials)().introduction.token;
+        token.map(|it| it.digest())
+    }
+
+    /// Creates a client without connecting yet. `member` is the member that uses it, if one does.
     pub(crate) fn new(
         addresses: Vec<String>,
-        password: Option<Secret>,
-        other_password: Option<Secret>,
+        [secret, other_secret]: [Option<Secret>; 2],
         cluster: String,
+        member: Option<ClientMember>,
     ) -> Client {
         let credentials = Credentials {
             introduction: Introduction {
                 cluster,
                 address: CLIENT.to_owned(),
+                token: member.as_ref().map(|_| Token::random()),
+                member,
                 ..Introduction::default()
             },
-            secret: password,
-            other_secret: other_password,
+            secret,
+            other_secret,
             may_omit_secret: false,
         };
         Client::with(addresses, credentials)

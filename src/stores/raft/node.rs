@@ -7,6 +7,7 @@ mod alone;
 mod answers;
 mod broken_link;
 mod callers;
+mod clients;
 mod departure;
 mod formation;
 mod last_to_stop;

@@ -72,12 +72,24 @@ pub(crate) struct Introduction {
     /// Always sent as true. A node of the last release admits everybody while a peer omits it.
     #[serde(skip_deserializing)]
     pub vouches: bool,
-    /// A random value of the calling node's process. It is sent only without a secret, and never to a caller.
+    /// A random value of the calling member's or node's process. It is sent only without a secret, and never to a caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Token>,
     /// The caller only asks whether this is the callee's token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asks_about: Option<Token>,
+    /// The caller is this member, and only a client of the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<ClientMember>,
+}
+
+/// What a member that is only a client says about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClientMember {
+    /// The key of its document.
+    pub key: String,
+    /// The URL of its REST API, if the address is configured. One that the member has found on its host changes with the container.
+    pub api_url: Option<String>,
 }
 
 /// What a node without a secret is recognised by.
@@ -87,6 +99,11 @@ pub(crate) struct Token(String);
 impl Token {
     pub(crate) fn random() -> Token {
         Token(howdah_config::secrets::password())
+    }
+
+    /// What anybody may see of it.
+    pub(crate) fn digest(&self) -> String {
+        hex::encode(<sha2::Sha256 as sha2::Digest>::digest(&self.0))
     }
 }
 

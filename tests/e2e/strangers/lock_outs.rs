@@ -8,8 +8,9 @@ use testkit::releases::LastImage;
 
 use super::{assert_store_is_closed, edit_through_store};
 use crate::client;
-use crate::cluster::{Cluster, Node, SUPERUSER, Store, TIMEOUT};
-use crate::docker::{Container, docker, docker_output, image, image_of_major, wait_until};
+use crate::cluster::{Cluster, Node, SUPERUSER, Store, TIMEOUT, await_healthy};
+use crate::docker::{Container, Lab, docker, docker_output, image, image_of_major, wait_until};
+use crate::released::volumes;
 
 /// In the place of an image: Patroni, which runs with the host's Python and PostgreSQL 15.
 const PATRONI: &str = "patroni";
@@ -23,17 +24,23 @@ struct BehindNat {
     cluster: Cluster,
 }
 
+/// A network namespace whose calls come from another address than its name has.
+fn host_behind_nat(lab: &Lab, name: &str, number: usize) -> Container {
+    let options = ["--entrypoint=sleep", "--no-healthcheck", "--init"];
+    let host = lab.run(name, &image(), &options, &["infinity"]);
+    let own = host.ip().unwrap().to_string();
+    let other = format!("{}.{}", own.rsplit_once('.').unwrap().0, 200 + number);
+    let script = format!(
+        "ip address add {other}/32 dev eth0 && ip route replace $(ip route show scope link | cut -d ' ' -f 1) dev eth0 src {other}"
+    );
+    host.in_its_network(&script).unwrap();
+    host
+}
+
 impl BehindNat {
     fn start(cluster: Cluster, image_of_members: &str, settings: &[&str]) -> BehindNat {
-        let hosts = (1..=3).map(|number| {
-            let options = ["--entrypoint=sleep", "--no-healthcheck", "--init"];
-            let host = cluster.lab.run(&format!("node{number}"), &image(), &options, &["infinity"]);
-            let own = host.ip().unwrap().to_string();
-            let other = format!("{}.{}", own.rsplit_once('.').unwrap().0, 200 + number);
-            let script = format!("ip address add {other}/32 dev eth0 && ip route replace $(ip route show scope link | cut -d ' ' -f 1) dev eth0 src {other}");
-            host.in_its_network(&script).unwrap();
-            host
-        });
+        let hosts =
+            (1..=3).map(|number| host_behind_nat(&cluster.lab, &format!("node{number}"), number));
         let mut it = BehindNat {
             hosts: hosts.collect(),
             members: Vec::new(),
@@ -312,57 +319,93 @@ fn a_node_that_nobody_lists_joins_once_it_is_invited() {
     new.await_streaming();
 }
 
+/// The stored store is open, because its member `guest` is only a client.
 #[test]
-fn controllers_keep_the_clients_that_they_had_and_take_no_others() {
-    let cluster = Cluster::start_without_waiting("strangers-clients", Store::Raft, 0, &[]);
-    let (lab, released) = (&cluster.lab, LastImage::build(&cluster.lab));
-    let nodes = "--env=PATRONI_RAFT_PARTNER_ADDRS=voter1,voter2";
-    let run = |name: &str, image: &str, volume: &str, command: &[&str]| {
-        let volume = format!(
-            "--volume={}:/var/lib/postgresql",
-            lab.volume(&format!("{volume}-{name}"))
-        );
-        let passwords = [
-            "--env=PATRONI_SUPERUSER_PASSWORD=a",
-            "--env=PATRONI_REPLICATION_PASSWORD=b",
+fn controllers_close_once_they_know_their_clients_and_keep_them() {
+    const VOTERS: &str = "--env=PATRONI_RAFT_PARTNER_ADDRS=store1:2222,store2:2222,store3:2222";
+    let lab = &Lab::new("strangers-clients");
+    let (released, this) = (&LastImage::build(lab), &image());
+    let names = ["store1", "store2", "store3", "guest"];
+    let unpack = "tar -xJOf /tmp/archive $volume.tar | tar -x";
+    let stored = volumes(lab, "48fa97d0/one.tar.xz", &names, unpack);
+    let controllers = |image: &str| {
+        [0, 1, 2].map(|at| {
+            let options = [VOTERS, "-v", &stored[at]];
+            lab.run(names[at], image, &options, &["howdah", "raft-controller"])
+        })
+    };
+    let idle = ["--entrypoint=sleep", "--no-healthcheck"];
+    let hosts = [
+        lab.run("guest", this, &idle, &["infinity"]),
+        host_behind_nat(lab, "far", 1),
+    ];
+    let nodes = hosts.clone().map(|container| Node {
+        container,
+        password: "one".to_owned(),
+    });
+    // The first is known by its name, and the second is called back.
+    let own = [
+        ["--env=PATRONI_NAME=guest", "-v", &stored[3]],
+        [
+            "--env=PATRONI_NAME=far",
+            "--env=PATRONI_RESTAPI_CONNECT_ADDRESS=far:8008",
+            "--env=PATRONI_POSTGRESQL_CONNECT_ADDRESS=far:5432",
+        ],
+    ];
+    let member = |at: usize, image: &str| {
+        let common = [
+            VOTERS,
+            "--env=PATRONI_SCOPE=shop",
+            "--env=PATRONI_SUPERUSER_PASSWORD=one",
+            "--env=PATRONI_REPLICATION_PASSWORD=two",
         ];
-        lab.run(
-            name,
-            image,
-            &[
-                &[nodes, &volume, "--env=PATRONI_SCOPE=demo"],
-                &passwords[..],
-            ]
-            .concat(),
-            command,
-        )
+        let options = [&common[..], &own[at]].concat();
+        lab.run_beside(&hosts[at], &format!("member{at}"), image, &options)
     };
-    let controllers = |image: &str, volume| {
-        ["voter1", "voter2"].map(|it| run(it, image, volume, &["howdah", "raft-controller"]))
+    let remove = |container: &Container| {
+        container.stop();
+        docker(&["rm", "-v", &container.full]);
     };
-    let remove = |all: &mut dyn Iterator<Item = Container>| {
-        for it in all {
-            it.stop();
-            docker(&["rm", &it.full]);
-        }
+    // `far` has no named volume, so it always comes back empty.
+    let replace = |members: &mut [Container; 2], at: usize, image: &str| {
+        remove(&members[at]);
+        members[at] = member(at, image);
+        await_healthy(&nodes);
     };
-    // Everything stops at once, as with `docker compose up`.
-    for image in [&released.0, &image()] {
-        let voters = controllers(image, "kept");
-        let member = Node {
-            container: run("db", image, "kept", &[]),
-            password: "a".to_owned(),
-        };
-        member.await_primary();
-        assert_eq!(edit_through_store(lab, "demo", "voter1").0, 0);
-        remove(&mut std::iter::once(member.container).chain(voters));
-    }
-    let voters = controllers(&image(), "new");
-    wait_until("the new store has a leader", TIMEOUT, || {
+    let is_open = || edit_through_store(lab, "shop", "store1,store2,store3").0 == 0;
+
+    let mut voters = controllers(&released.0);
+    let mut members = [0, 1].map(|at| member(at, &released.0));
+    await_healthy(&nodes);
+    voters.iter().for_each(remove);
+    voters = controllers(this);
+    replace(&mut members, 0, this);
+    assert!(is_open(), "a member of the last release is behind NAT");
+    replace(&mut members, 1, this);
+    wait_until("the store closes", TIMEOUT, || !is_open());
+    assert_store_is_closed(lab, "shop", "store1,store2,store3");
+    members[0].exec(&["patronictl", "list"]).unwrap();
+    replace(&mut members, 1, this);
+
+    replace(&mut members, 0, &released.0);
+    assert!(!is_open(), "its address identifies a member of any release");
+    replace(&mut members, 1, &released.0);
+    voters.iter().for_each(remove);
+    controllers(&released.0);
+    replace(&mut members, 1, &released.0);
+}
+
+#[test]
+fn new_controllers_take_no_client_without_a_password() {
+    let lab = Lab::new("strangers-controllers");
+    let nodes = ["--env=PATRONI_RAFT_PARTNER_ADDRS=voter1,voter2"];
+    let voters = ["voter1", "voter2"]
+        .map(|it| lab.run(it, &image(), &nodes, &["howdah", "raft-controller"]));
+    wait_until("the store has a leader", TIMEOUT, || {
         voters[0].logs().contains("leads the store")
     });
     voters[0].exec(&["howdah", "healthcheck"]).unwrap();
-    assert_store_is_closed(lab, "demo", "voter1");
+    assert_store_is_closed(&lab, "demo", "voter1");
 }
 
 #[test]

@@ -1,9 +1,9 @@
-//! Decides whom a node admits without a password: this host, and the other nodes.
+//! Decides whom a node admits without a password: this host, the other nodes, and the members that it knows as its `clients`.
 //!
 //! A caller is another node if it comes from that node's address. NAT hides the address, so a node also sends a random token, and the callee dials
 //! the node's address and asks whether the token is its own. That needs nothing on disk, so a node with a new volume is admitted like any other.
 //!
-//! `member_records` says when everybody is admitted.
+//! Everybody is admitted while the store may have a client member that it cannot recognise (`member_records`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -11,9 +11,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::{Either, join_all};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use howdah_core::mutex::lock;
+use howdah_core::types::Moment;
 use howdah_support::dial;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -28,9 +30,11 @@ use super::super::transport::{Arrival, Connection, Introduction, Token, dial_bac
 use super::super::{first_password, fork};
 use super::Node;
 
-const REFUSAL: &str = "without a password, only the store's nodes are admitted: set PATRONI_RAFT_PASSWORD on them and here, or for a new node run `patronictl voters add ADDRESS`";
+const REFUSAL: &str = "without a password, the store admits only its nodes and the members that it knows. A router, patronictl on another host and a new member need PATRONI_RAFT_PASSWORD: set it on the nodes and here. For a new node, run `patronictl voters add ADDRESS`";
 /// How many addresses of strangers are kept for `patronictl check`.
 const MAX_STRANGERS: usize = 16;
+/// How long a store that has no record of its members stays open after the first of them has called.
+const FIRST_CALLS_PERIOD: Duration = Duration::from_secs(600);
 /// How often a node with its first password asks whether the other voters have it.
 const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -50,6 +54,8 @@ pub(super) struct Callers {
     invited: Mutex<BTreeSet<String>>,
     /// The clients that were admitted only because the store is open.
     strangers: Mutex<BTreeSet<IpAddr>>,
+    /// When the store last had a cluster without a record of any member.
+    last_unrecorded: Mutex<Option<Moment>>,
 }
 
 impl Callers {
@@ -60,6 +66,7 @@ impl Callers {
             found: Mutex::default(),
             invited: Mutex::default(),
             strangers: Mutex::default(),
+            last_unrecorded: Mutex::default(),
         }
     }
 
@@ -122,27 +129,22 @@ impl Node {
         if from.is_loopback() || has_token {
             return Some(Admitted::Neighbour);
         }
-        let mut checks = FuturesUnordered::new();
-        let is_open = self.why_open().is_some();
+        let (is_open, is_client) = (self.why_open().is_some(), caller.address == CLIENT);
+        let mut checks = Vec::new();
         for node in &nodes {
-            checks.push(Either::Left(has_address(node, from)));
+            checks.extend(dial::parts(node).map(|(host, _)| has_address(host, from).boxed()));
             if let Some(token) = caller.token.as_ref().filter(|_| *node == caller.address) {
-                checks.push(Either::Right(self.vouches(node, token)));
+                checks.push(self.vouches(node, token).boxed());
             }
         }
-        // An election must not wait for a dead node's answer, and only for a client does it matter why it is admitted.
-        let is_client = caller.address == CLIENT;
+        if is_client {
+            let places = self.whereabouts_of_clients().into_iter();
+            checks.extend(places.map(|it| self.is_at(it, from, caller).boxed()));
+        }
+        // A caller whom the store admits anyway must not wait for a dead node's name.
         let limit = self.settings().connection_timeout / if is_open { 8 } else { 2 };
-        let checking = async {
-            while is_client || self.why_open().is_none() {
-                if checks.next().await? {
-                    return Some(Admitted::Neighbour);
-                }
-            }
-            None
-        };
-        if let Ok(Some(admitted)) = timeout(limit, checking).await {
-            return Some(admitted);
+        if timeout(limit, any(checks)).await == Ok(true) {
+            return Some(Admitted::Neighbour);
         }
         self.why_open()?;
         let mut strangers = lock(&callers.strangers);
@@ -179,10 +181,25 @@ impl Node {
         nodes
     }
 
-    fn why_open(&self) -> Option<String> {
+    pub(super) fn why_open(&self) -> Option<String> {
         let is_witness = self.settings().cluster.is_empty();
-        self.shared()
-            .read(|it| member_records::why_open(&it.state.records, is_witness))
+        let (unrecorded, unlocated) = self.shared().read(|it| {
+            let records = &it.state.records;
+            (
+                is_witness && member_records::has_unrecorded_cluster(records),
+                member_records::unlocated(records).map(str::to_owned),
+            )
+        });
+        let (now, mut last_unrecorded) = ((self.clock)(), lock(&self.who.callers.last_unrecorded));
+        if unrecorded {
+            *last_unrecorded = Some(now);
+        }
+        if last_unrecorded.is_some_and(|at| now.since(at) < FIRST_CALLS_PERIOD) {
+            return Some("not every member may have called since the update".to_owned());
+        }
+        unlocated.map(|name| format!(
+            "the member {name} is or was its client, and has not called from the address of its name or of its restapi.connect_address"
+        ))
     }
 
     /// Says why this node admits strangers, and who they have been.
@@ -280,10 +297,13 @@ impl Node {
     }
 }
 
-async fn has_address(node: &str, address: IpAddr) -> bool {
-    let Ok((host, port)) = dial::parts(node) else {
-        return false;
-    };
-    let found = dial::learn(host, port).await.unwrap_or_default();
-    found.iter().any(|it| it.ip().to_canonical() == address)
+/// Whether one of the checks says yes. The others are not awaited then.
+pub(super) async fn any(checks: Vec<BoxFuture<'_, bool>>) -> bool {
+    let checks = FuturesUnordered::from_iter(checks);
+    checks.any(std::future::ready).await
+}
+
+pub(super) async fn has_address(host: &str, address: IpAddr) -> bool {
+    let found = tokio::net::lookup_host((host, 0)).await;
+    found.is_ok_and(|mut found| found.any(|it| it.ip().to_canonical() == address))
 }

@@ -78,7 +78,17 @@ impl Node {
                     return;
                 };
                 let peer = connection.peer.clone();
-                if let Err(error) = self.serve(connection, admitted).await {
+                let locating = async {
+                    if admitted == Admitted::Stranger {
+                        self.locate(from.ip().to_canonical(), &peer).await;
+                    }
+                    std::future::pending::<!>().await
+                };
+                let served = tokio::select! {
+                    served = self.serve(connection, admitted) => served,
+                    never = locating => match never {},
+                };
+                if let Err(error) = served {
                     tracing::debug!("raft: {subject} ended: {error}");
                 }
                 drop(slot);
@@ -109,6 +119,10 @@ impl Node {
             tokio::select! {
                 frame = reader.next(), if work.len() < MAX_REQUESTS_PER_CONNECTION => {
                     let Some(frame) = frame? else { return Ok(()) };
+                    // The store has closed meanwhile. A member calls again, and is recognised.
+                    if admitted == Admitted::Stranger && self.why_open().is_none() {
+                        return Ok(());
+                    }
                     let mut request: Numbered<Request> = serde_json::from_slice(&frame)?;
                     if let Request::Propose { command, forwarded: false, .. } = &mut request.body {
                         self.record_member(&mut command.action, admitted);

@@ -21,7 +21,7 @@ async fn the_password_is_rotated_in_three_rounds_of_restarts() {
             ..identity("")
         };
         let (password, other) = (Some(password.into()), other.map(Into::into));
-        client_with_passwords(nodes.addresses.clone(), password, other, &identity)
+        client_with_passwords(nodes.addresses.clone(), [password, other], &identity, None)
     };
     for (password, other) in [("old", Some("new")), ("new", Some("old")), ("new", None)] {
         for index in 0..3 {

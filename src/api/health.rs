@@ -147,6 +147,7 @@ pub(crate) fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query
     let primary = primary
         && !view.fails_clients
         && !view.waits_for_standbys
+        && !view.withholds_clients()
         && (!view.settings.primary_when_writable || is_writable(view));
     // A member that holds the lease of a standby cluster never counts as a replica, whatever its current role.
     let never_replica =
@@ -154,6 +155,7 @@ pub(crate) fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query
     let replica = || {
         !never_replica
             && !view.fails_clients
+            && !view.withholds_clients()
             && !view.tags.noloadbalance
             && role == Role::Replica
             && state == Some(PgState::Running)

@@ -133,7 +133,8 @@ fn report(view: &NodeView, now: Moment) -> Report {
         itself: Availability {
             primary: writable && !view.draining && is_healthy("/primary"),
             replica: !view.draining && is_healthy("/replica"),
-            runs: is_healthy("/health"),
+            runs: is_healthy("/health") && !view.withholds_clients(),
+            missorted: view.is_missorted() == Some(true) || view.does_leader_rebuild(),
             draining: view.draining,
             isolated: view.is_isolated,
             lag: health::lag(view, cluster.map(AsRef::as_ref)),

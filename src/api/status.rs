@@ -63,6 +63,7 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
         cannot_serve: view.cannot_serve.as_deref().map(Value::from),
         lacking_slots: view.lacking_slots.map(Value::from),
         lacks_locale: view.locales().map(|it| it.is_err().into()),
+        missorted: view.is_missorted().map(Value::from),
         last_failure: view.last_failure.as_ref().map(wire::failure_value),
         cut: wire::wal_link_value(view.wal_link),
         leader_watched: view.leader_watched,

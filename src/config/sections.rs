@@ -276,7 +276,8 @@ pub fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config> {
         production: source.production.clone(),
         local: Raw(local),
     };
-    config.bootstrap.is_alone &= !config.may_have_other_members();
+    config.bootstrap.is_only_member = !config.may_have_other_members();
+    config.bootstrap.is_alone &= config.bootstrap.is_only_member;
     if config.may_have_other_members() || config.production.is_some() {
         config.bootstrap.missing_peers = None;
     }

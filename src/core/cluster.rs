@@ -274,6 +274,8 @@ pub struct Member {
     pub instance: Option<String>,
     /// The member sends the [`ApiKey`] with its calls. Patroni does not.
     pub sends_api_key: bool,
+    /// The member's system does not sort text as the indexes do (not in Patroni). A leader says so only once it has begun to rebuild them.
+    pub is_missorted: bool,
     /// Whether the member has stopped receiving the leader's WAL. With [`WalLink::Stopped`] it asks the leader to readmit it.
     pub wal_link: WalLink,
     /// The member's replication slot, if its name is not the one derived from the member's name (not in Patroni).

@@ -64,6 +64,7 @@ use writing::{deadline, death, failsafe, isolation, lost_key, members_lease, unf
 pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     let mut turn = Turn::new(observation, memory);
     serving::note(&mut turn);
+    health::sorting::note(&mut turn);
     disk::note(&mut turn);
     availability::note(&mut turn);
     failsafe::note(&mut turn);

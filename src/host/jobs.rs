@@ -189,7 +189,13 @@ impl JobContext {
                 self.recovering(&reporter, self.start_primary(timeout, &reporter))
                     .await
             }
-            Job::StartStandby { of } => self.recovering(&reporter, self.start_standby(&of)).await,
+            Job::StartStandby { of } => {
+                let starting = async {
+                    self.rebuild_before_first_reader(&of, &reporter).await?;
+                    self.start_standby(&of).await
+                };
+                self.recovering(&reporter, starting).await
+            }
             Job::RestartToFollow { of } => self.restart_to_follow(&of, &reporter).await,
             Job::Promote => self.promote(&reporter).await,
             Job::Stop {

@@ -118,6 +118,9 @@ impl Host {
             missing_slots: self.slots.missing().to_vec(),
             lacking_slots: self.slots.lacking(),
             lacks_locale: self.view.borrow().locales().map(|it| it.is_err()),
+            is_missorted: self.view.borrow().is_missorted(),
+            better_sorted: (self.view.borrow().sorting())
+                .map_or_else(Vec::new, |it| it.better_members),
             missing_wal,
             is_astray: self.instance.is_astray,
             receive_stop: self.instance.receive_stop(),

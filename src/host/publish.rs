@@ -187,6 +187,7 @@ impl Host {
         if let Some(names) = &self.instance.plan().known_names {
             next.defined_parameters.clone_from(names);
         }
+        next.rebuilds_indexes = agent.memory.rebuilds_indexes();
         next.lacking_slots = self.slots.lacking();
         next.explanation = howdah_core::ha::explain::own(obs, why);
         next.explanation.sentence =

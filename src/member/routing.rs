@@ -577,6 +577,7 @@ impl RoutingState {
             .filter(|member| availability(member).runs);
         let servers = running.filter_map(backend).collect();
         let members = seen.members.iter().map(|member| member.name.clone());
+        let is_sorted = |name: &MemberName| find(name).is_none_or(|it| !availability(it).missorted);
         Routes {
             primary: primary.and_then(backend),
             stopping_primary: holder
@@ -590,7 +591,7 @@ impl RoutingState {
                 .filter_map(|it| Some((it.itself.as_ref()?.0.clone(), it.spared_ports.clone()?)))
                 .collect(),
             writers: Some(writers),
-            readers: Some(members.chain(heard).collect()),
+            readers: Some(members.chain(heard).filter(is_sorted).collect()),
         }
     }
 }

@@ -200,10 +200,10 @@ async fn open_snapshots(
 /// # Errors
 /// A collation that the database uses has another version here.
 pub(crate) async fn collations(pair: &Pair) -> anyhow::Result<()> {
-    let mut query =
-        "SELECT concat(collname, ' ', pg_collation_actual_version(oid)) FROM pg_collation
-        WHERE oid <> 100 AND oid IN (SELECT unnest(indcollation::oid[]) FROM pg_index)"
-            .to_owned();
+    let mut query = format!(
+        "SELECT concat(collname, ' ', pg_collation_actual_version(oid)) FROM pg_collation WHERE oid <> 100 AND oid IN ({})",
+        howdah_postgres::upkeep::collations::IN_USE_SQL
+    );
     if pair.local.version().await?.at_least(15) {
         query.push_str(" UNION SELECT concat('default ', pg_database_collation_actual_version(oid)) FROM pg_database WHERE datname = current_database()");
     }

@@ -696,6 +696,7 @@ pub fn parse_status(text: &str) -> Option<PeerAnswer> {
         lacking_slots: (document.get("lacking_slots").and_then(Value::as_u64))
             .and_then(|it| it.try_into().ok()),
         lacks_locale: document.get("lacks_locale").and_then(Value::as_bool),
+        is_missorted: document.get("missorted").and_then(Value::as_bool),
         timeline: document
             .get("timeline")
             .and_then(Value::as_u64)

@@ -59,6 +59,8 @@ pub struct Status {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lacks_locale: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub missorted: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<Value>,

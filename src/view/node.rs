@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::backups::report::Backups;
 use crate::readings;
 use crate::restart::{RestartConditions, ScheduledRestart};
-use crate::upgrade::Upgrades;
+use crate::upgrade::{Sorting, Upgrades};
 
 pub use howdah_core::timestamps::PgTimestamp;
 pub use howdah_member::node::*;
@@ -169,6 +169,8 @@ pub struct NodeView {
     pub lacking_slots: Option<usize>,
     /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
     pub fails_clients: bool,
+    /// This leader is missorted, and keeps the key to rebuild the indexes.
+    pub rebuilds_indexes: bool,
     /// The server is being prepared, and no client can reach it yet.
     pub is_private: bool,
     /// Commits on this primary wait for a standby that does not confirm them.
@@ -349,6 +351,7 @@ impl NodeView {
             defined_parameters: Arc::default(),
             lacking_slots: None,
             fails_clients: false,
+            rebuilds_indexes: false,
             is_private: false,
             commits_wait: false,
             last_failure: None,
@@ -423,6 +426,43 @@ impl NodeView {
     #[must_use]
     pub fn locales(&self) -> Option<Result<(), String>> {
         self.upgrades.as_ref()?.report.borrow().locales.clone()
+    }
+
+    /// The last comparison of this system's sort order with that of the indexes.
+    #[must_use]
+    pub fn sorting(&self) -> Option<Sorting> {
+        self.upgrades.as_ref()?.report.borrow().sorting.clone()
+    }
+
+    #[must_use]
+    pub fn is_missorted(&self) -> Option<bool> {
+        self.sorting().map(|it| it.is_missorted)
+    }
+
+    /// Whether another member leads, and rebuilds the indexes for another order. They then suit no standby.
+    #[must_use]
+    pub fn does_leader_rebuild(&self) -> bool {
+        let leader = self
+            .snapshot
+            .as_ref()
+            .and_then(|it| it.cluster.leader_member());
+        leader.is_some_and(|it| it.is_missorted && it.name != self.name)
+    }
+
+    /// Whether queries here would miss rows, or the running server has yet to show that they would not.
+    #[must_use]
+    pub fn withholds_clients(&self) -> bool {
+        let is_current = |it: &Sorting| {
+            !it.did_leader_rebuild
+                && (self.postgres.as_ref())
+                    .is_none_or(|server| server.postmaster_start_time == it.run)
+        };
+        let is_sorted = self
+            .sorting()
+            .is_some_and(|it| is_current(&it) && !it.is_missorted);
+        let is_unchecked =
+            self.upgrades.is_none() || self.postgres.is_none() && self.sorting().is_none();
+        self.does_leader_rebuild() || !is_sorted && !is_unchecked
     }
 
     /// Failsafe mode is active here.

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah_core::types::{PgVersion, SystemId, WallTime};
+use howdah_core::timestamps::PgTimestamp;
+use howdah_core::types::{MemberName, PgVersion, SystemId, WallTime};
+use howdah_postgres::upkeep::collations::Occasion;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use howdah_postgres::inspection::finding::Finding;
@@ -25,10 +27,24 @@ pub struct Report {
     pub awaits_archive: bool,
     /// One sentence for each database that sorts text by other collation rules than this member's, with what to do about it.
     pub collations: Vec<String>,
+    /// It is `None` until the server has been asked.
+    pub sorting: Option<Sorting>,
     /// Whether this system has the locale of every database, or what it lacks. It is `None` until the server has been asked.
     pub locales: Option<Result<(), String>>,
     /// The result of the last index rebuild for changed collations. It is `None` if there has been none, and `Some(None)` while one is running.
     pub rebuilt: Option<Option<Result<(), String>>>,
+}
+
+/// Whether this system sorts text in the order of the indexes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sorting {
+    /// The start time of the postmaster that was asked.
+    pub run: PgTimestamp,
+    /// [`crate::node::NodeView::does_leader_rebuild`] at that time.
+    pub did_leader_rebuild: bool,
+    pub is_missorted: bool,
+    /// The members whose servers have shown that they have the order of the indexes.
+    pub better_members: Vec<MemberName>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,8 +65,8 @@ pub enum UpgradeRequest {
     /// Rebuild the indexes that sort text by other collation rules than the server's. The answer has a sentence for each part of the work, or the
     /// reason why it cannot be done.
     Rebuild(oneshot::Sender<Result<Vec<String>, String>>),
-    /// The same, because the leader has found such indexes. The sender is dropped at the end.
-    RebuildUnasked(oneshot::Sender<()>),
+    /// The same, because the leader has found such indexes. The answer comes at the end, and says why the rebuild was interrupted.
+    RebuildUnasked(Occasion, oneshot::Sender<Result<(), String>>),
     /// Check again which major versions are installed.
     Look(oneshot::Sender<()>),
     /// Check whether an upgrade is possible, and start it unless `check` is set.

@@ -72,16 +72,11 @@ fn indexes_that_sort_otherwise_are_named_at_the_start_and_rebuilt_once_the_clust
 
     let said = ctl(standby, &["reindex"]).unwrap();
     assert!(
-        said.contains("Rebuilding public.\"Goods_pkey\", public.shelves_name_excl in shop\n")
-            && said.contains("wrong partition of public.years in shop")
+        said.contains("wrong partition of public.years in shop")
             && said.ends_with("The indexes are rebuilt\n"),
         "{said}"
     );
-    let after = files(node);
-    assert!(
-        rebuilt[0] == after[0] && rebuilt[1] != after[1],
-        "{after:?}"
-    );
+    assert_eq!(files(node), rebuilt, "no index is rebuilt twice");
     let left = "SELECT count(*) FROM pg_database WHERE datcollversion = '1.0'";
     assert_eq!(node.query(left), "0");
     assert_eq!(
@@ -130,4 +125,122 @@ fn an_index_that_cannot_be_rebuilt_is_named_and_stays() {
         "0"
     );
     assert!(ctl(node, &["reindex"]).is_err());
+}
+
+const SHOP: &str = "CREATE DATABASE shop TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'en'";
+
+fn file_of(node: &Node, index: &str) -> String {
+    node.sql_in("shop", &format!("SELECT pg_relation_filenode('{index}')"))
+        .unwrap()
+}
+
+fn restart(node: &mut Node) {
+    assert!(node.stop().success());
+    node.start();
+    wait_until("it leads", TIMEOUT, || {
+        node.is_primary() && node.sql("SELECT").is_ok()
+    });
+}
+
+fn await_record(node: &Node) {
+    wait_until("the leader has recorded the orders", TIMEOUT, || {
+        let record = "SELECT shobj_description(1664, 'pg_tablespace') LIKE '%\"i en %'";
+        node.query(record) == "t"
+    });
+}
+
+#[test]
+fn a_rebuild_holds_up_no_client_and_is_stopped_by_no_limit_or_single_index() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    node.query(SHOP);
+    node.query("ALTER SYSTEM SET temp_file_limit = '64kB'");
+    node.query("ALTER SYSTEM SET maintenance_work_mem = '1MB'");
+    let tables = "CREATE TABLE bookings (room text, EXCLUDE (room WITH =));
+        CREATE TABLE words (word text); CREATE INDEX large ON words (word);
+        INSERT INTO words SELECT md5(n::text) FROM generate_series(1, 50000) n;
+        CREATE SCHEMA aside; CREATE TABLE prefixes AS SELECT 'a' AS it; CREATE TABLE aside.suffixes AS SELECT 'z' AS it;
+        CREATE FUNCTION prefixed(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN (TABLE prefixes) || $1; END';
+        CREATE FUNCTION suffixed(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1 || (TABLE suffixes); END';
+        SET search_path = public, aside; CREATE TABLE few AS SELECT 'b' AS word;
+        CREATE INDEX needs_aside ON few (suffixed(word)); CREATE INDEX needs_public ON few (prefixed(word))";
+    node.sql_in("shop", tables).unwrap();
+    restart(node);
+    let node = &cluster.nodes[0];
+    let rebuilt = ["large", "needs_public"].map(|it| (it, file_of(node, it)));
+    node.query("UPDATE pg_database SET datcollversion = '1.0' WHERE datname = 'shop'");
+    let report = node.session();
+    let said = std::thread::scope(|scope| {
+        let holder = report.hold("shop", "BEGIN; TABLE bookings");
+        let rebuild = scope.spawn(|| ctl(node, &["reindex"]));
+        while !rebuild.is_finished() {
+            report
+                .run_with("-c statement_timeout=1500", "shop", "TABLE bookings")
+                .unwrap();
+        }
+        drop(holder);
+        rebuild.join().unwrap().unwrap_err()
+    });
+    assert!(
+        said.contains("bookings_room_excl in shop cannot be rebuilt yet")
+            && said.contains("run by hand: REINDEX INDEX CONCURRENTLY public.needs_aside"),
+        "{said}"
+    );
+    assert!(
+        rebuilt
+            .iter()
+            .all(|(index, file)| file_of(node, index) != *file),
+        "{said}"
+    );
+
+    let large = file_of(node, "large");
+    node.sql_in(
+        "shop",
+        "SET search_path = public, aside; REINDEX INDEX needs_aside",
+    )
+    .unwrap();
+    ctl(node, &["reindex"]).unwrap();
+    assert_eq!(file_of(node, "large"), large);
+    assert_eq!(
+        node.query("SELECT count(*) FROM pg_database WHERE datcollversion = '1.0'"),
+        "0"
+    );
+}
+
+/// A release that looked only at `indcollation` has left no record, and has the present versions in the catalogs.
+#[test]
+fn indexes_that_an_earlier_rebuild_may_have_missed_are_rebuilt_once() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    let tables = "CREATE TABLE t (word text, doc jsonb); CREATE INDEX on_text ON t (word); CREATE INDEX on_jsonb ON t (doc)";
+    node.query(SHOP);
+    node.sql_in("shop", tables).unwrap();
+    let files = |node: &Node| ["on_text", "on_jsonb"].map(|it| file_of(node, it));
+    let start_without_record = |node: &mut Node| {
+        node.query("COMMENT ON TABLESPACE pg_global IS NULL");
+        restart(node);
+        await_record(node);
+    };
+    let before = files(node);
+    start_without_record(node);
+    assert_eq!(
+        ctl(node, &["reindex"]).unwrap(),
+        "There is nothing to rebuild\n"
+    );
+
+    node.sql_in(
+        "shop",
+        "UPDATE pg_collation SET collversion = '1.0' WHERE collprovider = 'i'",
+    )
+    .unwrap();
+    start_without_record(node);
+    node.await_log("all indexes match");
+    let after = files(node);
+    assert!(after[0] == before[0] && after[1] != before[1]);
+    restart(node);
+    assert_eq!(
+        ctl(node, &["reindex"]).unwrap(),
+        "There is nothing to rebuild\n"
+    );
+    assert_eq!(files(node), after);
 }

@@ -43,6 +43,7 @@ mod hooks;
 mod identity;
 mod imports;
 mod isolation;
+mod judged;
 mod last_release;
 mod limits;
 mod loading;

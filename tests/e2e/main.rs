@@ -40,6 +40,7 @@ mod released;
 mod root_image;
 mod services;
 mod silent_hosts;
+mod sorting;
 mod standby_cluster;
 mod start_pages;
 mod store_trouble;

@@ -56,6 +56,7 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ("ours store api_key: ", "the store's key `api_key`"),
     (".sends_api_key: ", "A member document has `sends_api_key`"),
     (".lacks_locale: ", "`GET /patroni` has `lacks_locale`"),
+    (".missorted: ", "`GET /patroni` has `missorted`"),
     (".cut: ", "whether the standby has stopped receiving WAL"),
     (
         ".received_from",

@@ -85,6 +85,8 @@ pub(crate) fn server(pg: &Pg) -> Local {
         missing_slots: Vec::new(),
         lacking_slots: None,
         lacks_locale: None,
+        is_missorted: None,
+        better_sorted: Vec::new(),
         missing_wal: None,
         is_astray: false,
         is_left_behind: pg.is_left_behind,
@@ -172,6 +174,7 @@ pub(crate) fn member(
 ) -> Member {
     Member {
         sends_api_key: true,
+        is_missorted: false,
         name: name.clone(),
         session: None,
         conn_url: Some(format!("postgres://{name}:5432/postgres")),

@@ -89,6 +89,7 @@ fn member(who: &str, role: Role) -> Member {
         disconnected: Default::default(),
         instance: None,
         sends_api_key: false,
+        is_missorted: false,
         slot: None,
         certificate: None,
         restores_blocks: false,
@@ -196,6 +197,8 @@ impl Picture {
                 missing_slots: Vec::new(),
                 lacking_slots: None,
                 lacks_locale: None,
+                is_missorted: None,
+                better_sorted: Vec::new(),
                 missing_wal: None,
                 is_astray: false,
                 is_left_behind: false,
@@ -485,6 +488,10 @@ impl Picture {
             }
             "listed" => listed::change(&mut self.obs, rest)?,
             "left" => self.obs.postgres.is_left_behind = true,
+            "missorted" => {
+                self.obs.postgres.is_missorted = Some(true);
+                self.obs.postgres.better_sorted = rest.iter().map(|it| name(it)).collect();
+            }
             "damaged" => self.obs.postgres.is_damaged = true,
             "local-commits" => self.obs.settings.synchronous_commit = false,
             "astray" => self.obs.postgres.is_astray = true,
@@ -616,6 +623,7 @@ impl Picture {
     /// - `primary`, `running-primary` (its agent reports its state too), `nofailover`, `preferred`, `ailing` (cannot serve) or `replaying`
     /// - `newer` (on timeline 3), `newest` (on timeline 2) or `old-newer` (on timeline 3, with data from before an upgrade)
     /// - `hears` (the leader), `suspects` (the leader), `away` (cut off from the leader) or `receives` (streams WAL from any sender)
+    /// - `sorted` (as the indexes are) or `missorted`
     /// - `heir` (has the WAL of `b`)
     /// - `slots` (has a copy of the logical slot) or `slotless` (has none), also after `away-`
     ///
@@ -649,6 +657,7 @@ impl Picture {
                             None => 0,
                         },
                         lacks_locale: None,
+                        is_missorted: kind.ends_with("sorted").then_some(kind == "missorted"),
                         lacking_slots: match kind {
                             "slots" | "away-slots" => Some(0),
                             "slotless" | "away-slotless" => Some(1),

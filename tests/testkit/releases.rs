@@ -35,19 +35,24 @@ pub struct LastImage(pub String);
 
 impl LastImage {
     pub fn build(lab: &Lab) -> LastImage {
-        LastImage::with(lab, &last_program())
+        LastImage::on(lab, &image())
+    }
+
+    /// Like [`LastImage::build`], on another image.
+    pub fn on(lab: &Lab, base: &str) -> LastImage {
+        LastImage::with(lab, base, &last_program())
     }
 
     /// Like [`LastImage::build`], with an optimised program.
     pub fn optimised(lab: &Lab) -> LastImage {
-        LastImage::with(lab, &last_release(&["release"]).join("howdah"))
+        LastImage::with(lab, &image(), &last_release(&["release"]).join("howdah"))
     }
 
-    fn with(lab: &Lab, program: &Path) -> LastImage {
+    fn with(lab: &Lab, base: &str, program: &Path) -> LastImage {
         let name = format!("{}-last-release:latest", lab.network());
         let context = tempfile::tempdir().unwrap();
         std::fs::copy(program, context.path().join("howdah")).unwrap();
-        let recipe = format!("FROM {}\nCOPY howdah /usr/local/bin/\n", image());
+        let recipe = format!("FROM {base}\nCOPY howdah /usr/local/bin/\n");
         std::fs::write(context.path().join("Dockerfile"), recipe).unwrap();
         let context = context.path().to_str().unwrap();
         docker(&[

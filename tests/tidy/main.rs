@@ -138,7 +138,7 @@ fn the_loop_is_deterministic() {
 fn lifelong_tasks_are_started_by_the_runner() {
     let allowed = [
         // These end with the answer to one request.
-        ("src/host/commands.rs", 7),
+        ("src/host/commands.rs", 8),
         ("src/host/instance/logins.rs", 1),
         ("src/host/tasks/citus.rs", 1),
         ("src/backup/task/ownership.rs", 1),

@@ -111,6 +111,8 @@ pub struct Bootstrap {
     /// Whether the member has no other members, and is configured like the image `postgres` or runs the image in the production mode. It then
     /// behaves like the image `postgres` where a cluster would apply its own rules.
     pub is_alone: bool,
+    /// The configuration allows no other member.
+    pub is_only_member: bool,
     /// What shows that a store or a list of members was meant, if none is configured.
     pub missing_peers: Option<String>,
     /// A command that runs once, after the cluster is created.
@@ -250,6 +252,7 @@ pub(super) fn bootstrap(
         official: official.is_given(),
         server_options,
         missing_peers: source.sources.environment.sign_of_peers.clone(),
+        is_only_member: false,
         is_alone: official.is_given()
             || (source.production.is_some() && source.host.is_image && !configured_by_file),
         post_bootstrap: reader

@@ -313,6 +313,7 @@ impl Member {
             disconnected: Default::default(),
             instance: None,
             sends_api_key: false,
+            is_missorted: false,
             wal_link: WalLink::Unknown,
             slot: None,
             certificate: None,
@@ -401,6 +402,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
         .collect();
     member.instance = owned("instance");
     member.sends_api_key = data.get("sends_api_key").is_some_and(truthy);
+    member.is_missorted = data.get("missorted").is_some_and(truthy);
     member.wal_link = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
     member.certificate = owned("certificate");
@@ -495,6 +497,10 @@ pub fn member_text(member: &Member) -> String {
     put(
         "sends_api_key",
         member.sends_api_key.then_some(Value::Bool(true)),
+    );
+    put(
+        "missorted",
+        member.is_missorted.then_some(Value::Bool(true)),
     );
     put(
         "restores_blocks",

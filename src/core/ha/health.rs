@@ -5,6 +5,7 @@ pub(super) mod crash;
 pub(super) mod disk;
 pub(super) mod memory;
 pub(super) mod serving;
+pub(super) mod sorting;
 
 use crate::ha::turn::Turn;
 

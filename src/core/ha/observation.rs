@@ -480,6 +480,10 @@ pub struct Local {
     pub lacking_slots: Option<usize>,
     /// Whether this system lacks the locale of a database, if that is known.
     pub lacks_locale: Option<bool>,
+    /// Whether this system sorts text in another order than the indexes have, if that is known.
+    pub is_missorted: Option<bool>,
+    /// The members that are known to have the order of the indexes, whether or not they report it.
+    pub better_sorted: Vec<MemberName>,
     /// The WAL segment that this standby needs next and its upstream has removed.
     pub missing_wal: Option<String>,
     /// The running standby waits for a timeline that the cluster has abandoned, and only a restart ends that.
@@ -831,6 +835,8 @@ pub struct PeerAnswer {
     pub lacking_slots: Option<usize>,
     /// The peer's [`Local::lacks_locale`].
     pub lacks_locale: Option<bool>,
+    /// The peer's [`Local::is_missorted`].
+    pub is_missorted: Option<bool>,
     /// The peer's timeline, if it knows it.
     pub timeline: Option<Timeline>,
     /// The system identifier of the peer's data, if it reports one.

@@ -291,7 +291,7 @@ impl Why {
                 bytes >> 20
             )),
             Why::AwaitingSuccessor => says("PostgreSQL has crashed, and stays down while the standbys elect a leader").waits_for("a standby to lead, for a moment"),
-            Why::PeerReadier { peer } => says(format!("leaving the leader lock to {peer}, which has the same WAL and less of it to replay, or more of the logical slots"))
+            Why::PeerReadier { peer } => says(format!("leaving the leader lock to {peer}, which has the same WAL and is readier: by its locales, its sort order, its replay or its logical slots"))
                 .waits_for(format!("{peer} to lead, for a moment")),
             Why::GivingUpLock => {
                 says("released leader key voluntarily: PostgreSQL is down and another member can lead")

@@ -25,19 +25,18 @@ pub(super) fn examine(config: &Config, settings: &Settings) -> anyhow::Result<()
         misplaced::check_other_images(data_dir)?;
     }
     let has_data = matches!(directory::contents(data_dir), Ok(Contents::Cluster(_)));
-    if !directory::has_been_served(data_dir) {
-        if let Some(sign) = &bootstrap.missing_peers {
-            bail!(
-                "{sign}, and nothing else names a store or other members, so this member would become a primary on its own. Set that variable, or remove it for a single server"
-            );
-        }
-        // Data that cannot be written is reported with its remedy later.
-        if has_data
-            && !config.may_have_other_members()
-            && let Err(error) = collations::await_first_check(data_dir)
-        {
-            tracing::debug!("the indexes will not be checked before the start: {error}");
-        }
+    let is_new = !directory::has_been_served(data_dir);
+    if is_new && let Some(sign) = &bootstrap.missing_peers {
+        bail!(
+            "{sign}, and nothing else names a store or other members, so this member would become a primary on its own. Set that variable, or remove it for a single server"
+        );
+    }
+    // Data that cannot be written is reported with its remedy later.
+    if has_data
+        && (is_new || bootstrap.is_only_member)
+        && let Err(error) = collations::note_start(data_dir, is_new)
+    {
+        tracing::debug!("the indexes will not be checked before the start: {error}");
     }
     if has_data {
         write::refuse_mounted_configuration(settings)?;

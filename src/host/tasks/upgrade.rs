@@ -92,7 +92,9 @@ impl UpgradeWorker {
                     let _gone = reply.send(()).is_err();
                 }
                 UpgradeRequest::Rebuild(reply) => self.rebuild(reply).await,
-                UpgradeRequest::RebuildUnasked(_done) => self.run_rebuild(Occasion::Unasked).await,
+                UpgradeRequest::RebuildUnasked(occasion, done) => {
+                    let _gone = done.send(self.run_rebuild(occasion).await).is_err();
+                }
                 UpgradeRequest::Upgrade {
                     to,
                     check,
@@ -227,7 +229,7 @@ impl UpgradeWorker {
                     UpgradeRequest::Rebuild(reply) => {
                         let _gone = reply.send(Err(busy.to_owned())).is_err();
                     }
-                    UpgradeRequest::RebuildUnasked(_) => {}
+                    UpgradeRequest::RebuildUnasked(..) => {}
                     UpgradeRequest::Upgrade { reply, .. } => {
                         let text = busy.to_owned();
                         let _gone = reply.send(vec![Finding { text, blocks: true }]).is_err();

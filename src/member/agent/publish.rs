@@ -162,6 +162,8 @@ impl Agent {
             disconnected: server.disconnected(self, obs),
             instance: Some(self.duplicates.me().to_owned()),
             sends_api_key: true,
+            is_missorted: local.is_missorted == Some(true)
+                && (obs.lease.is_none() || self.memory.rebuilds_indexes()),
             wal_link: self.memory.published_wal_link(),
             site: obs.settings.site.clone(),
             ..known

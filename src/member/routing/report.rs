@@ -40,6 +40,8 @@ pub struct Availability {
     pub draining: bool,
     /// The member leads, hears nobody, and may have been replaced.
     pub isolated: bool,
+    /// The member's system does not sort text as the indexes do, so its queries would miss rows.
+    pub missorted: bool,
     /// The bytes of WAL that the member has not replayed.
     pub lag: u64,
 }
@@ -96,7 +98,7 @@ impl ClusterSnapshot {
 
 /// Describes a member from its document. Routers use this while they get no report from the member itself.
 fn listed(cluster: &Cluster, member: &Member, address_of: AddressOf) -> ListedMember {
-    let runs = member.state == Some(PgState::Running);
+    let runs = member.state == Some(PgState::Running) && !member.is_missorted;
     let leads = cluster.is_led_by(&member.name);
     let replayed = member.replay_lsn.or(member.xlog_location);
     ListedMember {
@@ -112,6 +114,7 @@ fn listed(cluster: &Cluster, member: &Member, address_of: AddressOf) -> ListedMe
             runs,
             draining: false,
             isolated: false,
+            missorted: member.is_missorted,
             lag: replayed.map_or(0, |replayed| lag::behind_optime(cluster, replayed)),
         },
     }

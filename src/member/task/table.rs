@@ -82,7 +82,7 @@ impl Task {
     pub const DEFAULTS: Task         = task("defaults",         Leader,  &[Pause],                 (1, 10),  AtOnce);
     pub const NAME_AT_SOURCE: Task   = task("name_at_source",   Leader,  &[Pause],                 (1, 60),  AtOnce);
     pub const CERTIFICATES: Task     = task("certificates",     Any,     &[],                      (8, 8),   AtOnce);
-    pub const COLLATIONS: Task       = task("collations",       Any,     &[],                      (60, 60), IfLasting);
+    pub const COLLATIONS: Task       = task("collations",       Any,     &[],                      (1, 60),  IfLasting);
     pub const LOCALES: Task          = task("locales",          Any,     &[],                      (2, 2),   IfLasting);
     pub const MEMBERSHIP: Task       = task("membership",       Any,     &[],                      (1, 10),  AtOnce);
     pub const SILENT_CLIENTS: Task   = task("silent_clients",   Any,     &[],                      (4, 4),   AtOnce);

@@ -75,6 +75,7 @@ impl Router {
                     runs: true,
                     draining: at == 0 && self.is_closed && self.is_draining,
                     isolated: false,
+                    missorted: false,
                     lag: 0,
                 },
             }

@@ -18,6 +18,7 @@ const PRIMARY: Availability = Availability {
     runs: true,
     draining: false,
     isolated: false,
+    missorted: false,
     lag: 0,
 };
 const REPLICA: Availability = Availability {
@@ -26,6 +27,7 @@ const REPLICA: Availability = Availability {
     runs: true,
     draining: false,
     isolated: false,
+    missorted: false,
     lag: 0,
 };
 const STOPS: Availability = Availability {
@@ -34,6 +36,7 @@ const STOPS: Availability = Availability {
     runs: false,
     draining: false,
     isolated: false,
+    missorted: false,
     lag: 0,
 };
 
@@ -114,6 +117,19 @@ fn writers(routing: &RoutingState) -> String {
         .filter(|member| routes.keeps(Port::Primary, &name(member)))
         .collect();
     kept.join(" ")
+}
+
+#[test]
+fn readers_leave_a_member_that_sorts_differently() {
+    let mut routing = healthy();
+    let missorted = Availability {
+        missorted: true,
+        ..STOPS
+    };
+    say(&mut routing, "b", missorted, store(Some(("a", 10))));
+    say(&mut routing, "c", STOPS, store(Some(("a", 10))));
+    let routes = routing.routes(RULES);
+    assert!(!routes.keeps(Port::Replica, &name("b")) && routes.keeps(Port::Replica, &name("c")));
 }
 
 #[test]

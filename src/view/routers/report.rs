@@ -32,6 +32,9 @@ struct AvailabilityDocument {
     runs: bool,
     draining: bool,
     isolated: bool,
+    /// The last release does not send it.
+    #[serde(default)]
+    missorted: bool,
     lag: u64,
 }
 
@@ -181,6 +184,7 @@ mod tests {
             runs: true,
             draining: true,
             isolated: false,
+            missorted: true,
             lag: 7,
         };
         let mut report = Report {

@@ -158,9 +158,15 @@ fn a_store_that_is_getting_its_password_keeps_its_key_and_slots() {
 fn marks_about_collations_still_count() {
     let lab = Lab::new("marks-48fa97d0");
     let mounts = volumes(&lab, "48fa97d0/one.tar.xz", &["unchecked", "left"], UNPACK);
-    let options = ["--hostname=db", "--env=POSTGRES_PASSWORD=one"];
+    // Their host name was `db`.
     let [unchecked, left] = [("unchecked", 0), ("left", 1)].map(|(name, at)| Node {
-        container: start(&lab, name, &mounts[at], &options, &[]),
+        container: start(
+            &lab,
+            name,
+            &mounts[at],
+            &["--env=POSTGRES_PASSWORD=one"],
+            &[],
+        ),
         password: "one".to_owned(),
     });
     let is_current = "select datcollversion = pg_database_collation_actual_version(oid) from pg_database where datname = current_database()";

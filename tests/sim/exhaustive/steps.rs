@@ -193,6 +193,7 @@ impl Model {
             unreplayed: 0,
             lacking_slots: None,
             lacks_locale: None,
+            is_missorted: None,
             cannot_serve: false,
             replaying: false,
             streaming: self.streams(node).is_some(),

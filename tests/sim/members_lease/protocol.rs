@@ -337,6 +337,7 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
         unreplayed: 0,
         lacking_slots: None,
         lacks_locale: None,
+        is_missorted: None,
         cannot_serve: false,
         replaying: false,
         streaming: false,

@@ -214,6 +214,7 @@ impl World {
             // A slow node is behind with its replay, which its own position does not show.
             lacking_slots: None,
             lacks_locale: None,
+            is_missorted: None,
             unreplayed: if n.slow { 64 << 20 } else { 0 },
             cannot_serve: view.cannot_serve,
             replaying: false,

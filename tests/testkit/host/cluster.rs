@@ -455,6 +455,43 @@ impl Session {
         self.run_with("", database, statement)
     }
 
+    /// Runs `statements`, and leaves the session open and idle until the result is dropped.
+    pub fn hold(&self, database: &str, statements: &str) -> impl Drop + use<> {
+        struct Held(Child);
+        impl Drop for Held {
+            fn drop(&mut self) {
+                drop(self.0.stdin.take());
+                let _ = self.0.wait();
+            }
+        }
+        let mut psql = self.psql(database);
+        let mut psql = psql
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        writeln!(
+            psql.stdin.as_mut().unwrap(),
+            "{statements};\n\\echo is held"
+        )
+        .unwrap();
+        let mut lines =
+            std::io::BufRead::lines(std::io::BufReader::new(psql.stdout.as_mut().unwrap()));
+        assert!(lines.any(|it| it.unwrap() == "is held"), "{statements}");
+        Held(psql)
+    }
+
+    fn psql(&self, database: &str) -> Command {
+        let mut psql = Command::new(format!("{PROGRAMS}/psql"));
+        psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1"])
+            .arg(format!(
+                "host=127.0.0.1 port={} user=postgres dbname={database} connect_timeout=2",
+                self.port
+            ))
+            .env("PGPASSWORD", "super");
+        psql
+    }
+
     /// Like `run_in`, but with `options` as `PGOPTIONS`, which override the database's settings.
     pub fn run_with(
         &self,
@@ -462,14 +499,8 @@ impl Session {
         database: &str,
         statement: &str,
     ) -> Result<String, String> {
-        let output = Command::new(format!("{PROGRAMS}/psql"))
-            .args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-c", statement])
-            .arg(format!(
-                "host=127.0.0.1 port={} user=postgres dbname={database} connect_timeout=2",
-                self.port
-            ))
+        let output = (self.psql(database).args(["-c", statement]))
             .env("PGOPTIONS", options)
-            .env("PGPASSWORD", "super")
             .stdin(Stdio::null())
             .output()
             .unwrap();

@@ -87,36 +87,43 @@ pub(in crate::ha) struct Backlog {
     replay: Option<u32>,
     lacking_slots: Option<usize>,
     lacks_locale: Option<bool>,
+    is_missorted: Option<bool>,
+}
+
+fn coarsely(unreplayed: u64) -> Option<u32> {
+    (unreplayed >> 20).checked_ilog2()
 }
 
 impl Backlog {
-    fn new(unreplayed: u64, lacking_slots: Option<usize>, lacks_locale: Option<bool>) -> Backlog {
-        Backlog {
-            replay: (unreplayed >> 20).checked_ilog2(),
-            lacking_slots,
-            lacks_locale,
-        }
-    }
-
     pub(in crate::ha) fn of(answer: &PeerAnswer) -> Backlog {
-        Backlog::new(answer.unreplayed, answer.lacking_slots, answer.lacks_locale)
+        Backlog {
+            replay: coarsely(answer.unreplayed),
+            lacking_slots: answer.lacking_slots,
+            lacks_locale: answer.lacks_locale,
+            is_missorted: answer.is_missorted,
+        }
     }
 
     pub(in crate::ha) fn mine(turn: &Turn<'_>) -> Backlog {
         let postgres = &turn.obs.postgres;
-        let unreplayed = postgres.position.as_ref().map_or(0, Position::unreplayed);
-        Backlog::new(unreplayed, postgres.lacking_slots, postgres.lacks_locale)
+        Backlog {
+            replay: coarsely(postgres.position.as_ref().map_or(0, Position::unreplayed)),
+            lacking_slots: postgres.lacking_slots,
+            lacks_locale: postgres.lacks_locale,
+            is_missorted: postgres.is_missorted,
+        }
     }
 
-    /// The lesser can open every database, or else serves sooner, or as soon and with more of the logical slots. The first and the last count only if both members report them, so that both come
-    /// to the same result.
+    /// The lesser can open every database, or else sorts as the indexes do, or else serves sooner, or else has more of the logical slots.
     pub(in crate::ha) fn compare(self, other: Backlog) -> Ordering {
-        let slots = self.lacking_slots.zip(other.lacking_slots);
-        let by_slots = slots.map_or(Ordering::Equal, |(mine, theirs)| mine.cmp(&theirs));
-        let locales = self.lacks_locale.zip(other.lacks_locale);
-        let by_locales = locales.map_or(Ordering::Equal, |(mine, theirs)| mine.cmp(&theirs));
-        by_locales
+        if_both_report(self.lacks_locale, other.lacks_locale)
+            .then(if_both_report(self.is_missorted, other.is_missorted))
             .then(self.replay.cmp(&other.replay))
-            .then(by_slots)
+            .then(if_both_report(self.lacking_slots, other.lacking_slots))
     }
+}
+
+/// A value counts only if both members report it, so that both come to the same result.
+fn if_both_report<T: Ord>(mine: Option<T>, theirs: Option<T>) -> Ordering {
+    (mine.zip(theirs)).map_or(Ordering::Equal, |(mine, theirs)| mine.cmp(&theirs))
 }

@@ -32,6 +32,7 @@ pub(in crate::ha) struct HealthMemory {
     pub(super) has_relapsed: bool,
     /// When this crashed primary gave up the key, because a failover is sooner than its recovery.
     pub(super) made_way_at: Option<Moment>,
+    pub(super) sorting: super::sorting::SortingMemory,
 }
 
 /// The time that clients have lost, less the time in which they were served since (`availability`).
@@ -95,6 +96,12 @@ impl HealthMemory {
 }
 
 impl Memory {
+    /// Whether this leader's system does not sort text as the indexes do, and no better leader is in sight.
+    #[must_use]
+    pub fn rebuilds_indexes(&self) -> bool {
+        self.health.sorting.rebuilds
+    }
+
     /// Describes why the clients of this member's running server are not served. Its health checks fail meanwhile.
     #[must_use]
     pub fn fails_clients(&self) -> Option<String> {

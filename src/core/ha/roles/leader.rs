@@ -6,7 +6,7 @@ use crate::ha::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use crate::ha::election::takeover;
 use crate::ha::eligibility::{Key, Route};
 use crate::ha::facts::lease;
-use crate::ha::health::{availability, serving};
+use crate::ha::health::{availability, serving, sorting};
 use crate::ha::history::{timelines, upgrade, waypoint};
 use crate::ha::lifecycle::{in_place, read_only};
 use crate::ha::observation::{Directory, JobView, Outcome, Process};
@@ -185,7 +185,8 @@ pub(in crate::ha) fn primary(
     }
     let choice = availability::replace_primary(turn, cluster)
         .or_else(|| routine_duties(turn, cluster, timeline))
-        .or_else(|| serving::switch_over_if_impaired(turn, cluster));
+        .or_else(|| serving::switch_over_if_impaired(turn, cluster))
+        .or_else(|| sorting::switch_over_if_missorted(turn, cluster));
     choice.unwrap_or_else(|| {
         let me = turn.obs.me.clone();
         let closed = turn

@@ -1,7 +1,9 @@
-//! Rebuilds the indexes that were built with other collation versions than the leader has, while clients are still served.
+//! Rebuilds the indexes that were built with other collation versions than the leader has.
 
 use howdah_postgres::Settings;
-use howdah_postgres::upkeep::collations::{self, Occasion, RebuildError, StaleObjects};
+use howdah_postgres::upkeep::collations::{
+    self, Extent, Occasion, Peers, RebuildError, StaleObjects, Survey,
+};
 use howdah_support::clock;
 use tokio::sync::oneshot;
 
@@ -30,16 +32,18 @@ impl UpgradeWorker {
         if !begins {
             return;
         }
-        self.run_rebuild(Occasion::Request).await;
+        let _reported = self.run_rebuild(Occasion::Request).await;
     }
 
-    pub(super) async fn run_rebuild(&mut self, occasion: Occasion) {
+    /// Fails if the rebuild has not come to its end. An index that PostgreSQL refuses is only reported.
+    pub(super) async fn run_rebuild(&mut self, occasion: Occasion) -> Result<(), String> {
         let settings = self.context.settings();
         update_report(&self.report, |report| report.rebuilt = Some(None));
         let rebuilding = rebuild_indexes(&settings, occasion);
         let end = self
             .run_while_answering(rebuilding, "indexes are being rebuilt")
             .await;
+        let is_interrupted = matches!(end, Err(RebuildError::Sql(_)));
         let end = end.map_err(|error| error.to_string());
         match &end {
             Ok(()) => tracing::info!("all indexes match this system's collation versions"),
@@ -49,8 +53,9 @@ impl UpgradeWorker {
             if end.is_ok() {
                 report.collations.clear();
             }
-            report.rebuilt = Some(Some(end));
+            report.rebuilt = Some(Some(end.clone()));
         });
+        end.or_else(|reason| if is_interrupted { Err(reason) } else { Ok(()) })
     }
 }
 
@@ -59,6 +64,6 @@ pub(super) async fn rebuild_indexes(
     settings: &Settings,
     occasion: Occasion,
 ) -> Result<(), RebuildError> {
-    let found = collations::find_stale(settings).await?;
-    collations::rebuild(settings, &found, occasion, &drop).await
+    let survey = Survey::take(settings, Extent::Whole, &mut Peers::default()).await?;
+    collations::rebuild(settings, &survey, occasion, &drop).await
 }

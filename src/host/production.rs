@@ -53,8 +53,12 @@ impl Host {
                 let missing =
                     super::tasks::defaults::missing(&config, &stored, &view, &settings).await?;
                 anyhow::Ok((
-                    howdah_postgres::inspection::production::facts(&settings, &view.member_names())
-                        .await?,
+                    howdah_postgres::inspection::production::facts(
+                        &config,
+                        &settings,
+                        &view.member_names(),
+                    )
+                    .await?,
                     missing,
                 ))
             };

@@ -7,6 +7,7 @@
 //! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It needs almost no locks, because
 //! its functions are called by the agent's single job and by its observation.
 
+pub mod access;
 mod client;
 pub mod comparison;
 pub mod control;

@@ -4,6 +4,7 @@
 //! connection limit bounds the memory, because at most one buffer is kept for a slow reader.
 
 mod accept;
+mod admission;
 mod choice;
 mod closing;
 mod drain;
@@ -547,15 +548,21 @@ impl Forwarder {
             // The connection is still being established.
             return;
         }
+        let seen_as = server.stream.local_addr().ok();
+        let seen_as = seen_as.filter(|_| !session.is_pooled());
+        if seen_as.is_some_and(|it| self.refuses_borrowed_rule(key, it.ip())) {
+            return;
+        }
+        let Some(session) = self.sessions.get(key) else {
+            return;
+        };
+        let Some(server) = &mut session.server else {
+            return;
+        };
         session.stage = Stage::Open;
         session.protocol = ProtocolState::Opening;
         session.protocol.on_client_bytes(&session.unanswered);
         let sent = server.send(&session.unanswered);
-        let seen_as = server
-            .stream
-            .local_addr()
-            .ok()
-            .filter(|_| !session.is_pooled());
         if let (Some(client), Some(member), Some(seen_as)) =
             (session.peer, &session.member, seen_as)
         {

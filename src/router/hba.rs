@@ -1,14 +1,24 @@
-//! Reads a member's pg_hba.conf, for the router and the pooler beside it.
+//! Follows the rules that a member's server has loaded from pg_hba.conf, for the router and the pooler beside it.
+//!
+//! A server does not start with a file that it cannot load, so the file counts until it is changed. After that, and for rules with groups,
+//! patterns, host names or other files, the agent asks the server and leaves the answer in the data directory.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-use howdah_config::hba::{self, HostRule};
-use howdah_config::production::CERTIFICATE_MAP;
 use howdah_config::{Config, server_files, value};
-use howdah_member::routing::is_loopback_name;
-use howdah_support::network::Network;
+use howdah_postgres::Settings;
+use howdah_postgres::access::Listing;
+use howdah_postgres::sql::{Session, Target};
+use howdah_support::clock;
+use tokio::sync::watch;
+
+/// The file in the data directory with the server's answer: the [`Files::changed_at`] of the rules that it has loaded, and their [`Listing`].
+const ANSWER_FILE: &str = ".howdah-loaded-rules";
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the server's files say.
 pub(super) struct Files {
@@ -19,14 +29,16 @@ pub(super) struct Files {
     pub(super) changed_at: i64,
     /// When the server was last started, in the same form.
     pub(super) started_at: i64,
+    /// The content of [`ANSWER_FILE`].
+    answer: Option<(i64, Listing)>,
 }
 
-/// The clients that a rule's address matches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hosts {
-    All,
-    ThisOne,
-    Some,
+/// The rules that a server is known to have loaded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Loaded {
+    pub(super) listing: Listing,
+    /// The [`Files::started_at`] of that server.
+    started_at: i64,
 }
 
 impl Files {
@@ -47,32 +59,139 @@ impl Files {
         // Reading a pipe would take its content away from the server.
         file.is_file().then_some(())?;
         let rules = String::from_utf8_lossy(&std::fs::read(&file).ok()?).into_owned();
-        // A file that is moved into place keeps its time of modification.
-        let changed = file.metadata().ok()?;
-        let micros = |seconds: i64, nanos: i64| {
-            seconds
-                .saturating_mul(1_000_000)
-                .saturating_add(nanos / 1000)
-        };
+        let answer = std::fs::read(answer_file(config)).ok();
         Some(Files {
+            answer: answer.and_then(|it| serde_json::from_slice(&it).ok()),
             settings,
             rules,
-            changed_at: micros(changed.ctime(), changed.ctime_nsec()),
+            changed_at: changed_at(&file.metadata().ok()?),
             started_at: micros(started.mtime(), started.mtime_nsec()),
         })
     }
+
+    /// Like [`Files::read`], on another thread, because the disk may hang.
+    pub(super) async fn fetch(config: &Arc<Config>) -> Option<Files> {
+        let config = Arc::clone(config);
+        tokio::task::spawn_blocking(move || Files::read(&config))
+            .await
+            .ok()?
+    }
+
+    /// Whether the server has said that it has loaded the file as it is now.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.answer
+            .as_ref()
+            .is_some_and(|it| it.0 == self.changed_at)
+    }
+
+    /// The rules in force. A server keeps its `previous` ones until it has loaded a changed file.
+    pub(super) fn loaded(&self, previous: Option<Loaded>) -> Loaded {
+        let previous = previous.filter(|it| it.started_at == self.started_at);
+        let listing = match (&self.answer, previous) {
+            (Some((at, answer)), _) if *at == self.changed_at || *at > self.started_at => {
+                answer.clone()
+            }
+            (_, Some(previous)) => previous.listing,
+            _ => Listing::of_text(&self.rules),
+        };
+        Loaded {
+            listing,
+            started_at: self.started_at,
+        }
+    }
 }
 
-pub(super) fn hosts(address: &str, mask: Option<IpAddr>) -> Hosts {
-    let (host, prefix) = address.split_once('/').unwrap_or((address, ""));
-    match host {
-        _ if host == "all" || prefix == "0" || mask.is_some_and(|it| it.is_unspecified()) => {
-            Hosts::All
+fn answer_file(config: &Config) -> PathBuf {
+    config.postgresql.data_dir.join(ANSWER_FILE)
+}
+
+/// The agent's part, because only it can ask the server. Returns at once if the member has neither a router nor a pooler.
+pub async fn publish_loaded_rules(config: Arc<Config>, settings: watch::Receiver<Settings>) {
+    let listeners = [
+        &config.router.listen,
+        &config.router.replica_listen,
+        &config.pooler.listen,
+    ];
+    let mut asker = None;
+    while listeners.iter().any(|it| it.is_some()) {
+        tokio::time::sleep_until(clock::beat(ASK_INTERVAL)).await;
+        let Some(files) = Files::fetch(&config).await else {
+            continue;
+        };
+        let is_known = files.changed_at <= files.started_at || files.is_confirmed();
+        if is_known && !Listing::of_text(&files.rules).is_indirect() {
+            asker = None;
+            continue;
         }
-        "localhost" | "samehost" => Hosts::ThisOne,
-        _ if host.parse::<IpAddr>().is_ok_and(|it| it.is_loopback()) => Hosts::ThisOne,
-        _ => Hosts::Some,
+        let settings = settings.borrow().clone();
+        match Asker::publish(asker.take(), &settings, &files, answer_file(&config)).await {
+            Ok(kept) => asker = Some(kept),
+            Err(error) => tracing::debug!("cannot ask the server for its pg_hba.conf: {error:#}"),
+        }
     }
+}
+
+/// A session that stays open while the rules have to be watched.
+struct Asker {
+    session: Session,
+    /// When the server had last been reloaded as its rules were listed. An included file counts only after the next reload.
+    listed_at: Option<i64>,
+}
+
+impl Asker {
+    async fn publish(
+        kept: Option<Asker>,
+        settings: &Settings,
+        files: &Files,
+        file: PathBuf,
+    ) -> anyhow::Result<Asker> {
+        const RELOADED_AT: &str = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::int8, setting FROM pg_settings WHERE name = 'hba_file'";
+
+        let Asker {
+            session,
+            mut listed_at,
+        } = match kept {
+            Some(kept) => kept,
+            None => Asker {
+                session: Target::local(settings).connect().await?,
+                listed_at: None,
+            },
+        };
+        let row = session.query_one(RELOADED_AT, &[]).await?;
+        let (reloaded_at, in_use): (i64, &str) = (row.try_get(0)?, row.try_get(1)?);
+        // A new `hba_file` counts only after a restart, and the file may have been changed again since it was read.
+        let is_loaded = reloaded_at > files.changed_at
+            && changed_at(&tokio::fs::metadata(in_use).await?) == files.changed_at;
+        let mut answer = files
+            .answer
+            .clone()
+            .filter(|it| it.0 == files.changed_at || it.0 > files.started_at);
+        if is_loaded
+            && (listed_at.replace(reloaded_at) != Some(reloaded_at) || answer.is_none())
+            && let Some(listing) = Listing::ask(&session, &files.rules).await?
+        {
+            answer = Some((files.changed_at, listing));
+        }
+        if let Some((_, listing)) = &mut answer {
+            listing.expand(&session).await?;
+        }
+        if answer.is_some() && answer != files.answer {
+            // A reader ignores half a file, and keeps the rules that it has.
+            tokio::fs::write(file, serde_json::to_vec(&answer)?).await?;
+        }
+        Ok(Asker { session, listed_at })
+    }
+}
+
+fn micros(seconds: i64, nanos: i64) -> i64 {
+    seconds
+        .saturating_mul(1_000_000)
+        .saturating_add(nanos / 1000)
+}
+
+/// A file that is moved into place keeps its time of modification, so this is the time of its last change of status.
+fn changed_at(file: &std::fs::Metadata) -> i64 {
+    micros(file.ctime(), file.ctime_nsec())
 }
 
 /// Whether these settings of a server turn TLS on.
@@ -81,99 +200,4 @@ pub(super) fn has_tls(settings: &BTreeMap<String, String>) -> bool {
         .get("ssl")
         .and_then(|it| value::parse_bool(&it.as_str().into()))
         == Some(true)
-}
-
-pub(super) fn is_on_loopback(config: &Config) -> bool {
-    (config.postgresql.listen.addresses.iter()).all(|it| is_loopback_name(it))
-}
-
-/// A line of pg_hba.conf that can apply to a client of the router or the pooler.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Rule {
-    /// The line's number, counted from 1.
-    pub(super) line: usize,
-    /// Whether it matches connections without TLS, and with it.
-    pub(super) plain: bool,
-    pub(super) tls: bool,
-    /// The lists as they are written.
-    pub(super) databases: String,
-    pub(super) users: String,
-    /// Whether it matches every database and user.
-    pub(super) everybody: bool,
-    pub(super) from: Hosts,
-    /// The addresses, or `None` if only the server can tell, as for a host name.
-    pub(super) networks: Option<Vec<Network>>,
-    pub(super) rejects: bool,
-    pub(super) trusts: bool,
-    /// Whether it asks for a client's certificate.
-    pub(super) wants_certificate: bool,
-    /// The line includes a file, which may have any rule.
-    pub(super) includes: bool,
-}
-
-impl Rule {
-    pub(super) fn is_for_clients(&self) -> bool {
-        self.databases != "replication" && !self.includes
-    }
-
-    /// Whether the rule matches this address, if that can be told.
-    pub(super) fn covers(&self, address: IpAddr) -> Option<bool> {
-        Some(
-            self.networks
-                .as_ref()?
-                .iter()
-                .any(|it| it.contains(address)),
-        )
-    }
-}
-
-/// `own` are this host's addresses.
-pub(super) fn parse(text: &str, own: &[IpAddr]) -> Vec<Rule> {
-    let lines = hba::lines(text);
-    (lines.iter())
-        .filter_map(|(number, fields)| rule(*number, fields, own))
-        .collect()
-}
-
-fn rule(line: usize, fields: &[String], own: &[IpAddr]) -> Option<Rule> {
-    let includes = fields.first()?.starts_with("include");
-    let unknown = ["host", "all", "all", "unknown", "unknown"].map(str::to_owned);
-    let it = HostRule::of(if includes { &unknown } else { fields })?;
-    let (plain, tls) = match it.kind {
-        "host" | "hostnogssenc" => (true, true),
-        "hostssl" => (false, true),
-        "hostnossl" => (true, false),
-        _ => return None,
-    };
-    // The members' own rule holds, because the pooler's certificate opens no role that a client could use.
-    if it.options.contains(&format!("map={CERTIFICATE_MAP}")) {
-        return None;
-    }
-    Some(Rule {
-        line,
-        plain,
-        tls,
-        databases: it.databases.to_owned(),
-        users: it.users.to_owned(),
-        everybody: it.databases == "all" && it.users == "all",
-        from: hosts(it.address, it.mask),
-        networks: networks(it.address, it.mask, own),
-        rejects: it.method == "reject",
-        trusts: it.method == "trust",
-        wants_certificate: it.method == "cert"
-            || it.options.iter().any(|it| it.starts_with("clientcert=")),
-        includes,
-    })
-}
-
-fn networks(address: &str, mask: Option<IpAddr>, own: &[IpAddr]) -> Option<Vec<Network>> {
-    let loopback = ["127.0.0.1", "::1"].map(str::to_owned).into_iter();
-    let texts: Vec<String> = match (address, mask) {
-        ("all", _) => vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
-        ("localhost", _) => loopback.collect(),
-        ("samehost", _) => loopback.chain(own.iter().map(IpAddr::to_string)).collect(),
-        (_, None) => vec![address.replace('"', "")],
-        (_, Some(mask)) => return Some(vec![Network::with_mask(address.parse().ok()?, mask)?]),
-    };
-    texts.iter().map(|it| Network::parse(it)).collect()
 }

@@ -12,8 +12,8 @@ mod client_rules;
 mod counters;
 mod follow;
 mod forward;
-mod hba;
-pub mod loopback;
+pub mod hba;
+mod loopback;
 mod partition;
 pub mod pooler;
 mod protocol;
@@ -297,7 +297,8 @@ fn run(
             tokio::spawn(certificates::keep(production, generation));
         }
         if agent.is_some() {
-            tokio::spawn(figures.client_rules.clone().watch(Arc::new(config.clone())));
+            let own = Arc::new(config.clone());
+            figures.client_rules.follow(own, client.clone()).await;
             tokio::spawn(figures.loopback.clone().watch(Arc::new(config.clone())));
             let (clients, api) = (figures.clients.clone(), config.restapi.listen.or_port(8008));
             tokio::spawn(async move {

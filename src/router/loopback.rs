@@ -10,19 +10,14 @@ use howdah_config::Config;
 use howdah_config::hba::{self, HostRule};
 use howdah_core::mutex::lock;
 use howdah_core::types::Moment;
-use howdah_postgres::Settings;
-use howdah_postgres::sql::Target;
+use howdah_postgres::access::{Hosts, RoutedAccess, hosts};
 use howdah_support::clock;
-use tokio::sync::watch;
 
-use crate::hba::{Files, Hosts, hosts, is_on_loopback};
+use crate::hba::Files;
 
 const READ_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a reading counts, in case the next one hangs.
 const VALIDITY: Duration = Duration::from_secs(5);
-/// The file in the data directory with the [`Files::changed_at`] of the rules that the server has reloaded.
-const RELOADED_FILE: &str = ".howdah-reloaded-rules";
-const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const PASSWORD_METHODS: [&str; 5] = ["scram-sha-256", "md5", "password", "ldap", "radius"];
 
 /// The port of the server whose loopback rules are open to all clients, and until when.
@@ -37,17 +32,17 @@ impl Loopback {
     /// Follows the member's rules. Returns at once if its server has another address.
     pub(super) async fn watch(self, config: Arc<Config>) {
         let (mut is_open, mut unsuited_start) = (false, None);
-        while is_on_loopback(&config) {
+        while RoutedAccess::is_on_loopback(&config) {
             let until = clock::now() + VALIDITY;
-            is_open = match read(&config).await {
-                Some((files, is_reloaded)) if suit_remote_clients(&files.rules) => {
+            is_open = match Files::fetch(&config).await {
+                Some(files) if suit_remote_clients(&files.rules) => {
                     // A new `hba_file` may name an old file that the server has never read.
                     let is_from_start = files.changed_at <= files.started_at
                         && unsuited_start != Some(files.started_at);
                     // Between two files that suit, it does not matter which is in force.
-                    is_open || is_from_start || is_reloaded
+                    is_open || is_from_start || files.is_confirmed()
                 }
-                Some((files, _)) => {
+                Some(files) => {
                     unsuited_start = Some(files.started_at);
                     false
                 }
@@ -57,53 +52,6 @@ impl Loopback {
             tokio::time::sleep(READ_INTERVAL).await;
         }
     }
-}
-
-/// The agent's part, because only it can ask the server. Returns at once if the server has another address.
-pub async fn confirm_reloads(config: Arc<Config>, settings: watch::Receiver<Settings>) {
-    while is_on_loopback(&config) {
-        tokio::time::sleep_until(clock::beat(CONFIRM_INTERVAL)).await;
-        if let Some((files, false)) = read(&config).await
-            && files.changed_at > files.started_at
-            && suit_remote_clients(&files.rules)
-        {
-            let settings = settings.borrow().clone();
-            if let Err(error) = confirm(&settings, files.changed_at).await {
-                tracing::debug!("cannot confirm that pg_hba.conf is reloaded: {error:#}");
-            }
-        }
-    }
-}
-
-async fn confirm(settings: &Settings, changed_at: i64) -> anyhow::Result<()> {
-    const IS_RELOADED: &str = "SELECT extract(epoch FROM pg_conf_load_time()) * 1000000 > $1::int8 AND NOT pending_restart
-        AND NOT EXISTS (SELECT FROM pg_hba_file_rules WHERE error IS NOT NULL) FROM pg_settings WHERE name = 'hba_file'";
-
-    let session = Target::local(settings).connect().await?;
-    if session
-        .query_one(IS_RELOADED, &[&changed_at])
-        .await?
-        .try_get(0)?
-    {
-        tokio::fs::write(
-            settings.data_dir.join(RELOADED_FILE),
-            changed_at.to_string(),
-        )
-        .await?;
-    }
-    Ok(())
-}
-
-/// Returns the server's files, and whether it is known to have reloaded these rules.
-async fn read(config: &Arc<Config>) -> Option<(Files, bool)> {
-    let config = Arc::clone(config);
-    let reading = move || {
-        let files = Files::read(&config)?;
-        let reloaded = std::fs::read_to_string(config.postgresql.data_dir.join(RELOADED_FILE));
-        let is_reloaded = reloaded.is_ok_and(|it| it.parse() == Ok(files.changed_at));
-        Some((files, is_reloaded))
-    };
-    tokio::task::spawn_blocking(reading).await.ok()?
 }
 
 /// Whether a client that arrives from loopback needs a password, and loses no rule that would admit it from the host's address.

@@ -1,6 +1,8 @@
 //! The parts of PostgreSQL's protocol that the router needs: a client's first packet, the boundaries of messages, and error responses. This module is
 //! pure.
 
+use howdah_postgres::access::Login;
+
 /// The request codes that a first packet has in place of the protocol version.
 const CANCEL_REQUEST_CODE: u32 = 80_877_102;
 const SSL_REQUEST_CODE: u32 = 80_877_103;
@@ -50,13 +52,6 @@ pub(super) fn opening(bytes: &[u8]) -> Opening {
     }
 }
 
-/// Who a startup packet logs in as.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Login {
-    pub(super) user: String,
-    pub(super) database: String,
-}
-
 /// Reads the names as PostgreSQL does: the last of each counts, up to the length of an identifier, and the database defaults to the user's.
 pub(super) fn login(packet: &[u8]) -> Option<Login> {
     const MAX_NAME_BYTES: usize = 63;
@@ -74,7 +69,16 @@ pub(super) fn login(packet: &[u8]) -> Option<Login> {
     };
     let user = value(b"user").unwrap_or_default();
     let database = value(b"database").unwrap_or_else(|| user.clone());
-    Some(Login { user, database })
+    // The server refuses a value that is neither a Boolean nor `database`.
+    let replication = value(b"replication")
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    let is_replication = replication == "on" || replication.starts_with(['t', 'y', '1']);
+    Some(Login {
+        user,
+        database,
+        is_replication,
+    })
 }
 
 /// Why the router ends or refuses a session. Each reason maps to a PostgreSQL error code.

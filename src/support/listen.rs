@@ -6,15 +6,31 @@ use std::time::Duration;
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
+use crate::network::Network;
+
+/// The address and the mask of each interface.
+fn interfaces() -> io::Result<impl Iterator<Item = (IpAddr, Option<IpAddr>)>> {
+    let ip = |address: Option<nix::sys::socket::SockaddrStorage>| {
+        let address = address?;
+        let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
+        v6.or(address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip())))
+    };
+    Ok(nix::ifaddrs::getifaddrs()?.filter_map(move |it| Some((ip(it.address)?, ip(it.netmask)))))
+}
+
 /// This host's addresses, except those that work only on the host or on one link.
 pub fn own_addresses() -> io::Result<Vec<IpAddr>> {
-    let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
-        let address = interface.address?;
-        let v6 = address.as_sockaddr_in6().map(|it| it.ip());
-        let v6 = v6.filter(|it| !it.is_unicast_link_local()).map(IpAddr::V6);
-        v6.or(address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip())))
-    });
-    Ok(addresses.filter(|it| !it.is_loopback()).collect())
+    let is_of_link = |it: &IpAddr| matches!(it, IpAddr::V6(it) if it.is_unicast_link_local());
+    let addresses = interfaces()?.map(|(address, _)| address);
+    Ok(addresses
+        .filter(|it| !it.is_loopback() && !is_of_link(it))
+        .collect())
+}
+
+/// The networks that this host is directly connected to, including loopback.
+pub fn own_networks() -> io::Result<Vec<Network>> {
+    let networks = interfaces()?.filter_map(|(address, mask)| Network::with_mask(address, mask?));
+    Ok(networks.collect())
 }
 
 /// Binds `host:port`. An empty host or `*` means all addresses, dual-stack if the kernel supports it.

@@ -36,6 +36,22 @@ impl Network {
     pub fn contains(&self, peer: IpAddr) -> bool {
         self.0.contains(&peer)
     }
+
+    /// The first and the last address, and their neighbours outside the network.
+    pub fn edges(&self) -> [IpAddr; 4] {
+        let step = |address, by: i8| match address {
+            IpAddr::V4(it) => IpAddr::V4(it.to_bits().saturating_add_signed(by.into()).into()),
+            IpAddr::V6(it) => IpAddr::V6(it.to_bits().saturating_add_signed(by.into()).into()),
+        };
+        let (first, last) = (self.0.network(), self.0.broadcast());
+        [step(first, -1), first, last, step(last, 1)]
+    }
+}
+
+impl From<IpAddr> for Network {
+    fn from(address: IpAddr) -> Network {
+        Network(address.into())
+    }
 }
 
 /// Writes the network without host bits.

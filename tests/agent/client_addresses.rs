@@ -53,8 +53,8 @@ fn a_remote_client_matches_no_loopback_rule_and_can_be_found() {
     assert_eq!(remote.count(), 2, "the failed login is listed too");
     let said = ctl(node, &["check"]).unwrap_err();
     assert!(
-        said.contains("client-addresses") && said.contains("(line 6)"),
-        "{said}"
+        !said.contains("client-addresses"),
+        "without TLS, the router follows every rule: {said}"
     );
 }
 

@@ -1,5 +1,6 @@
 //! Compares Howdah with PostgreSQL on generated inputs, wherever Howdah has to know one of the server's rules. `HOWDAH_SEED` chooses other inputs.
 
+mod access;
 mod indexes;
 
 use rand::SeedableRng as _;

@@ -17,13 +17,13 @@ use crate::cluster::{Node, TIMEOUT, give, wait_until};
 use crate::pooler::{client_of, connect, in_runtime, prepare};
 use crate::port::free_port;
 
-const SSL_REQUEST: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
+pub(crate) const SSL_REQUEST: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
 const RULES: &str = "postgresql:
   pg_hba: [local all all trust, hostssl replication all all scram-sha-256, hostssl all all all scram-sha-256]
 ";
 
 /// Writes a new certificate and its key into `dir`, and returns a client that trusts only that one.
-fn issue(dir: &Path) -> TlsConnector {
+pub(crate) fn issue(dir: &Path) -> TlsConnector {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     for (name, text) in [
         ("tls.crt", made.cert.pem()),

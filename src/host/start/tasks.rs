@@ -71,8 +71,8 @@ pub(super) async fn start(
     tasks::copy::start(&context, store.clone());
     tasks::presumed_copy::start(&context, store.clone());
     let own = Arc::new(config.clone());
-    context.start_worker(Task::LOOPBACK_RULES, async move |it| {
-        howdah_router::loopback::confirm_reloads(own.clone(), it.settings.clone()).await;
+    context.start_worker(Task::LOADED_RULES, async move |it| {
+        howdah_router::hba::publish_loaded_rules(own.clone(), it.settings.clone()).await;
     });
     context.start_worker(Task::VARIABLES, async move |it| variables.keep(it).await);
     let (declared, mut lists) = watch::channel(config.bootstrap.declared.clone());

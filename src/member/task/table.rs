@@ -107,7 +107,7 @@ impl Task {
     pub const HOST_ADDRESSES: Task      = worker("host_addresses");
     pub const WAL_RECEIVER: Task        = worker("wal_receiver");
     pub const SERVING_CHECKS: Task      = worker("serving_checks");
-    pub const LOOPBACK_RULES: Task      = worker("loopback_rules");
+    pub const LOADED_RULES: Task        = worker("loaded_rules");
     pub const CERTIFICATE_RENEWAL: Task = worker("certificate_renewal");
 }
 

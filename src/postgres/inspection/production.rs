@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::hazards;
 use crate::Settings;
-use crate::inspection::exposure::{Exposure, Rule};
+use crate::access::gaps::Gaps;
+use crate::access::{Listing, RoutedAccess, Row};
+use crate::inspection::exposure::Exposure;
 use crate::sql::{Session, SqlError, Target};
 
 /// The facts that come from the running PostgreSQL.
@@ -62,7 +64,7 @@ const FACTS_SQL: &str = "
 #[derive(Deserialize)]
 struct Answer {
     ssl: bool,
-    rules: Vec<Rule>,
+    rules: Vec<Row>,
     superusers: Vec<Vec<String>>,
     commits_wait: bool,
     unsafe_settings: std::collections::BTreeMap<String, String>,
@@ -75,7 +77,11 @@ struct Answer {
 ///
 /// # Errors
 /// The connection or the query failed. The query needs PostgreSQL 10.
-pub async fn facts(settings: &Settings, members: &[String]) -> anyhow::Result<Server> {
+pub async fn facts(
+    config: &howdah_config::Config,
+    settings: &Settings,
+    members: &[String],
+) -> anyhow::Result<Server> {
     let session = Target::local(settings).connect().await?;
     let rows = session.simple(FACTS_SQL).await?;
     let text = rows.into_iter().flatten().flatten().next();
@@ -84,13 +90,14 @@ pub async fn facts(settings: &Settings, members: &[String]) -> anyhow::Result<Se
         in_each_database(hazards::unlogged(settings, &session)),
         in_each_database(hazards::broken_databases(settings, &session)),
     );
+    let mut listing = Listing::of_rows(answer.rules.clone());
+    listing.expand(&session).await?;
+    let (routed, has_tls) = (RoutedAccess::new(config, &listing), answer.ssl);
+    // Hundreds of rules take a while, and must not hold up the thread that keeps the lease.
+    let gaps = tokio::task::spawn_blocking(move || Gaps::of(&routed, has_tls)).await?;
     Ok(Server {
         ssl: answer.ssl,
-        access: Exposure::of(
-            &answer.rules,
-            &answer.superusers,
-            &howdah_support::listen::own_addresses().unwrap_or_default(),
-        ),
+        access: Exposure::of(&answer.rules, &answer.superusers, gaps),
         commits_wait: answer.commits_wait,
         unsafe_settings: answer.unsafe_settings,
         index_build_memory: answer.index_build_memory,

@@ -6,8 +6,6 @@ use super::*;
 const FIRST_PACKET_TIMEOUT: Duration = Duration::from_secs(15);
 /// The connections allowed beyond the client limit, for those that have not sent their first packet or are being closed.
 const MAX_EXTRA_CONNECTIONS: usize = 64;
-/// A client that retries must not fill the log.
-const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Forwarder {
     pub(super) fn accept(&mut self, at: usize) {
@@ -91,44 +89,8 @@ impl Forwarder {
         if let Stage::Refused(refusal) = session.stage {
             return self.refuse(key, refusal);
         }
-        let login = protocol::login(&session.unanswered);
-        if let Some(client) = session
-            .peer
-            .filter(|_| !session.is_pooled())
-            .map(|it| it.ip())
-            && let Some(line) = self
-                .counters
-                .client_rules
-                .rejecting_line(client, login.as_ref())
-        {
-            // The server would decline too, and the packet that follows shows the role.
-            let asks = matches!(
-                protocol::opening(&session.unanswered),
-                Opening::AsksTls | Opening::AsksGssapi
-            );
-            if asks && !self.counters.client_rules.has_tls() {
-                session.unanswered = Vec::new();
-                if session.client.send(b"N").is_err() {
-                    self.end(key, CloseReason::Broken);
-                }
-                return;
-            }
-            let now = clock::now();
-            if self
-                .rejection_logged
-                .is_none_or(|at| now.since(at) >= REJECTION_LOG_INTERVAL)
-            {
-                self.rejection_logged = Some(now);
-                let whom = if login.is_some() {
-                    ""
-                } else {
-                    " whose role TLS hides"
-                };
-                tracing::warn!(
-                    "refused a client at {client}{whom}, because line {line} of pg_hba.conf rejects that address"
-                );
-            }
-            return self.refuse(key, Refusal::Rejected);
+        if !self.passes_rules(key) {
+            return;
         }
         if self.clients >= self.limits.connections && !self.evict_stalled_client() {
             return self.refuse(key, Refusal::TooMany);

@@ -71,16 +71,19 @@ impl Forwarder {
         match (session.peer, session.client.stream.local_addr()) {
             (Some(peer), _) if peer.ip().is_loopback() => Origin::ThisHost,
             (peer, Ok(reached)) => {
-                let (reached, rules) = (reached.ip().to_canonical(), &self.counters.client_rules);
+                let (reached, rules) = (
+                    reached.ip().to_canonical(),
+                    self.counters.client_rules.get(),
+                );
                 // A connection within this host comes from the address that it goes to.
                 let own = server
                     .addresses
                     .iter()
                     .map(SocketAddr::ip)
                     .find(|it| !it.is_loopback());
-                match peer
-                    .is_some_and(|it| rules.needs_untrusted_source(it.ip(), own.unwrap_or(reached)))
-                {
+                match (peer.zip(rules)).is_some_and(|(it, rules)| {
+                    rules.needs_untrusted_source(it.ip(), own.unwrap_or(reached))
+                }) {
                     true => Origin::Untrusted(reached),
                     false => Origin::Remote(reached),
                 }

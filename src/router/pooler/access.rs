@@ -1,15 +1,18 @@
 //! What becomes of the rules of pg_hba.conf behind the pooler. PostgreSQL sees only the pooler's address and the pooler's TLS, never a client's.
 //!
 //! If the rules admit other hosts only with TLS, the pooler requires it too. Any other rule about TLS is named in a warning. Rules that refuse
-//! somebody become PgBouncer's own (`rules`).
+//! somebody or list addresses become PgBouncer's own (`rules`).
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use howdah_config::{Config, Pooler};
+use howdah_member::routing::is_loopback_name;
+use howdah_postgres::access::{Hosts, Method, RoutedAccess, Rule, hosts};
 
-use super::rules::Translation;
+use super::rules::{Setup, Translation};
 use super::server_key::LockedKey;
-use crate::hba::{Files, Hosts, Rule, has_tls, hosts, is_on_loopback, parse};
+use crate::hba::{Files, Loaded, has_tls};
 
 const MODE: &str = "client_tls_sslmode";
 const CERTIFICATE: &str = "client_tls_cert_file";
@@ -18,9 +21,13 @@ pub(super) const KEY: &str = "client_tls_key_file";
 /// A member's rules, and the certificate of its server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Access {
+    loaded: Option<Loaded>,
     rules: Vec<Rule>,
-    /// The server listens on loopback alone, so it is meant to be reached through the pooler.
+    own: Vec<IpAddr>,
+    /// The server listens on loopback alone.
     is_on_loopback: bool,
+    /// The server's `connect_address` is loopback.
+    is_published_on_loopback: bool,
     server_has_tls: bool,
     certificate: PathBuf,
     key: PathBuf,
@@ -30,23 +37,23 @@ pub(super) struct Access {
 
 impl Access {
     /// Reads the files of this member's server, once [it has them](Files::read).
-    pub(super) fn read(config: &Config) -> Option<Access> {
-        let (
-            Files {
-                settings, rules, ..
-            },
-            data_dir,
-        ) = (Files::read(config)?, &config.postgresql.data_dir);
+    pub(super) fn read(config: &Config, previous: Option<&Access>) -> Option<Access> {
+        let (files, data_dir) = (Files::read(config)?, &config.postgresql.data_dir);
+        let loaded = files.loaded(previous.and_then(|it| it.loaded.clone()));
+        let (routed, settings) = (RoutedAccess::new(config, &loaded.listing), files.settings);
+        // The members' own rule holds, because the pooler's certificate opens no role that a client could use.
+        let is_for_pooler =
+            |it: &Rule| (it.plain || it.tls) && it.method != Method::MembersCertificate;
         let path = |name: &str| settings.get(name).map(|path| data_dir.join(path));
         let key = path("ssl_key_file").unwrap_or_else(|| data_dir.join("server.key"));
         let command = settings.get("ssl_passphrase_command");
         Some(Access {
             locked_key: command.and_then(|command| LockedKey::find(&key, command, data_dir)),
-            rules: parse(
-                &rules,
-                &howdah_support::listen::own_addresses().unwrap_or_default(),
-            ),
-            is_on_loopback: is_on_loopback(config),
+            loaded: Some(loaded),
+            rules: routed.rules.into_iter().filter(is_for_pooler).collect(),
+            own: routed.own,
+            is_on_loopback: routed.is_on_loopback,
+            is_published_on_loopback: is_loopback_name(&config.postgresql.connect_address.host),
             server_has_tls: has_tls(&settings),
             certificate: path("ssl_cert_file").unwrap_or_else(|| data_dir.join("server.crt")),
             key,
@@ -76,16 +83,51 @@ impl Access {
         let parameter = |name| pooler.parameters.get(name).map(String::as_str);
         let verifies = parameter(MODE).is_some_and(|it| it.starts_with("verify-"));
         let mut rules = self.rules.clone();
-        rules.retain(|it| !(self.is_on_loopback && it.rejects && it.from == Hosts::All));
-        // A pooler without TLS still reaches the server with it, so the rules for TLS are those that its clients get.
-        if self.server_has_tls && parameter(MODE).is_none_or(|it| it == "disable") {
-            rules.retain(|it| it.tls);
-            rules.iter_mut().for_each(|it| it.plain = true);
+        rules.retain(|it| !(self.is_on_loopback && it.rejects() && it.from == Hosts::All));
+        let mode = parameter(MODE).unwrap_or("disable");
+        let mut lost = Vec::new();
+        if !self.server_has_tls {
+            // The pooler reaches such a server without TLS, so the rules for that are those that its clients get.
+            rules.retain(|it| it.plain);
+            rules.iter_mut().for_each(|it| it.tls = true);
+        } else if !verifies && mode != "require" {
+            // A pooler that takes clients without TLS still reaches the server with it, so the rules for TLS admit them.
+            let is_local = pooler
+                .listen
+                .as_ref()
+                .is_some_and(|it| is_loopback_name(&it.host));
+            let demands_tls =
+                |it: &&Rule| !it.plain && !it.rejects() && !it.is_only_for_replication();
+            lost.extend(
+                rules
+                    .iter()
+                    .filter(demands_tls)
+                    .filter(|_| !is_local)
+                    .map(|it| it.line),
+            );
+            let as_plain = |it: &Rule| Rule {
+                plain: true,
+                ..it.clone()
+            };
+            let for_tls = Vec::from_iter(rules.iter().filter(|it| it.tls).map(as_plain));
+            rules = if mode == "disable" {
+                for_tls
+            } else {
+                [rules, for_tls].concat()
+            };
         }
-        match parameter("auth_type").unwrap_or("md5") {
-            "hba" => Translation::default(),
-            method => Translation::of(&Vec::from_iter(&rules), method, verifies),
+        let setup = Setup {
+            method: parameter("auth_type").unwrap_or("md5"),
+            verifies,
+            is_only_way: self.is_on_loopback || self.is_published_on_loopback,
+            own: &self.own,
+        };
+        if setup.method == "hba" {
+            return Translation::default();
         }
+        let mut translation = Translation::of(&rules, setup);
+        translation.lost.extend(lost);
+        translation
     }
 
     /// Adds the settings that the rules call for, unless the user has given them. Returns warnings about the rules that still do not hold.
@@ -94,19 +136,18 @@ impl Access {
             .listen
             .as_ref()
             .is_some_and(|it| hosts(&it.host, None) == Hosts::ThisOne);
-        let rules = self
-            .rules
-            .iter()
-            .filter(|rule| rule.is_for_clients() && (is_local || rule.from != Hosts::ThisOne));
+        let rules = self.rules.iter().filter(|rule| {
+            !rule.is_only_for_replication() && (is_local || rule.from != Hosts::ThisOne)
+        });
         let rules: Vec<&Rule> = rules.collect();
         let is_universal = |rule: &Rule| {
-            rule.everybody && (rule.from == Hosts::All || rule.from == Hosts::ThisOne)
+            rule.is_for_everybody() && (rule.from == Hosts::All || rule.from == Hosts::ThisOne)
         };
         let admits_plain = (rules.iter().filter(|rule| rule.plain))
-            .take_while(|rule| !(rule.rejects && is_universal(rule)))
-            .any(|rule| !rule.rejects);
+            .take_while(|rule| !(rule.rejects() && is_universal(rule)))
+            .any(|rule| !rule.rejects());
         let parameters = &mut pooler.parameters;
-        if !admits_plain && rules.iter().any(|rule| rule.tls && !rule.rejects) {
+        if !admits_plain && rules.iter().any(|rule| rule.tls && !rule.rejects()) {
             parameters
                 .entry(MODE.to_owned())
                 .or_insert_with(|| "require".to_owned());
@@ -123,40 +164,28 @@ impl Access {
         }
         let mode = parameters.get(MODE).map_or("disable", String::as_str);
         let requires_tls = mode.starts_with("verify-") || mode == "require";
-        let rejects_others = rules
-            .iter()
-            .any(|rule| rule.rejects && rule.from == Hosts::All);
-        let mut warnings = Vec::new();
-        let mut warn = |what: &str, remedy: &str, is_lost: &dyn Fn(&Rule) -> bool| {
-            let lines = rules.iter().filter(|rule| is_lost(rule));
-            let lines: Vec<String> = lines.map(|rule| rule.line.to_string()).collect();
-            if !lines.is_empty() {
-                let lines = lines.join(", ");
-                warnings.push(format!("pg_hba.conf's rules about {what} (line {lines}) do not hold for clients of the pooler; {remedy}"));
-            }
-        };
-        warn(
-            "TLS",
-            "set client_tls_sslmode: require in pooler.parameters",
-            &|rule| !requires_tls && rule.plain != rule.tls && rule.tls != rule.rejects,
-        );
-        warn(
-            "client addresses",
-            "PostgreSQL sees the pooler's address, so add a rule that rejects the other addresses",
-            &|rule| !is_local && !rejects_others && rule.from == Hosts::Some && !rule.rejects,
-        );
-        warnings
+        let is_lost = |it: &&&Rule| !requires_tls && it.plain != it.tls && it.tls != it.rejects();
+        let lines =
+            Vec::from_iter(rules.iter().filter(is_lost).map(|it| it.line.to_string())).join(", ");
+        Vec::from_iter((!lines.is_empty()).then(|| format!(
+            "pg_hba.conf's rules about TLS (line {lines}) do not hold for clients of the pooler; set client_tls_sslmode: require in pooler.parameters"
+        )))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use howdah_postgres::access::Listing;
+
     use super::*;
 
     /// The pooler's TLS mode with these rules, and the subject and lines of each warning.
     fn outcome(rules: &str, listen: &str, mode: Option<&str>) -> (Option<String>, Vec<String>) {
         let access = Access {
-            rules: parse(rules, &[]),
+            loaded: None,
+            own: Vec::new(),
+            is_published_on_loopback: false,
+            rules: Listing::of_text(rules).rules(),
             is_on_loopback: false,
             server_has_tls: false,
             certificate: "/c".into(),
@@ -194,10 +223,13 @@ mod tests {
     #[test]
     fn a_pooler_without_tls_applies_the_rules_for_tls() {
         let access = Access {
-            rules: parse(
+            loaded: None,
+            own: Vec::new(),
+            is_published_on_loopback: true,
+            rules: Listing::of_text(
                 "hostnossl all all all reject\nhostssl all app 192.0.2.7/32 reject",
-                &[],
-            ),
+            )
+            .rules(),
             is_on_loopback: false,
             server_has_tls: true,
             certificate: "/c".into(),
@@ -274,13 +306,7 @@ mod tests {
                 require,
                 &[],
             ),
-            (
-                "hostssl all all 10.0.0.0/8 md5",
-                open,
-                None,
-                require,
-                &["client addresses (line 1)"],
-            ),
+            ("hostssl all all 10.0.0.0/8 md5", open, None, require, &[]),
             (
                 "host all all 10.0.0.1 255.255.255.255 reject\nhost all all all md5",
                 open,

@@ -1,76 +1,128 @@
 //! Translates pg_hba.conf into PgBouncer's own rules, which know the client's address and role.
 //!
-//! The result only ever tightens. Every line that admits somebody asks for the password as PgBouncer would without rules, and so does the last.
-//! PgBouncer skips a line that it cannot parse, so only what its oldest supported version knows is written.
+//! Every line that admits somebody asks for the password, as PgBouncer would without rules. PgBouncer skips a line that it cannot parse, so only
+//! what its oldest supported version knows is written.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
-use howdah_config::hba;
-
-use crate::hba::Rule;
+use howdah_postgres::access::{Hosts, Method, Name, Rule};
 
 /// PgBouncer knows the address `all` only from version 1.23 on.
 const ANYWHERE: [&str; 2] = ["0.0.0.0/0", "::/0"];
+const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Translation {
-    /// The text of `auth_hba_file`, or `None` if no rule refuses anybody.
+    /// The text of `auth_hba_file`, or `None` if the server can judge every client itself.
     pub(super) text: Option<String>,
     /// The lines that PgBouncer cannot follow, so that it may admit a client whom the server would refuse.
     pub(super) lost: BTreeSet<usize>,
 }
 
+/// What the translation depends on besides the rules.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Setup<'a> {
+    /// PgBouncer's `auth_type`.
+    pub(super) method: &'a str,
+    /// It asks every client for a certificate.
+    pub(super) verifies: bool,
+    /// The server is meant to be reached through the pooler, so no rule has to name a client.
+    pub(super) is_only_way: bool,
+    /// The addresses from which it reaches the server.
+    pub(super) own: &'a [IpAddr],
+}
+
+impl Setup<'_> {
+    /// Whether the pooler must refuse the rule's clients, because it cannot ask them for what the rule demands.
+    fn refuses(&self, rule: &Rule) -> bool {
+        match rule.method {
+            Method::Reject => true,
+            Method::Certificate => !self.verifies,
+            Method::Other(_) => rule.from == Hosts::Some && !rule.covers_any(self.own),
+            Method::Trust | Method::Password | Method::MembersCertificate => false,
+        }
+    }
+}
+
 impl Translation {
-    /// `method` is PgBouncer's `auth_type`. `verifies` says whether it asks every client for a certificate.
-    pub(super) fn of(rules: &[&Rule], method: &str, verifies: bool) -> Translation {
-        let refuses = |rule: &Rule| rule.rejects || (rule.wants_certificate && !verifies);
-        let lines = |wanted: &dyn Fn(&Rule) -> bool| {
-            rules
-                .iter()
-                .filter(|it| wanted(it))
-                .map(|it| it.line)
-                .collect()
+    pub(super) fn of(rules: &[Rule], setup: Setup<'_>) -> Translation {
+        let is_limited = |it: &Rule| match it.from {
+            Hosts::Some => true,
+            Hosts::ThisOne => it.covers_any(setup.own),
+            Hosts::All => false,
         };
-        let mut lost: BTreeSet<usize> = lines(&|it| it.includes);
-        let Some(last) = rules.iter().rposition(|it| refuses(it)) else {
+        let lists_hosts = !setup.is_only_way && rules.iter().any(is_limited);
+        let matters = |it: &Rule| setup.refuses(it) || lists_hosts && is_limited(it);
+        let mut lost = BTreeSet::new();
+        let Some(last) = rules.iter().rposition(matters) else {
             return Translation { text: None, lost };
         };
+        let method = setup.method;
         if !matches!(method, "md5" | "scram-sha-256") {
-            return Translation {
-                text: None,
-                lost: lines(&|it| it.includes || refuses(it)),
-            };
+            lost.extend(rules.iter().filter(|it| matters(it)).map(|it| it.line));
+            return Translation { text: None, lost };
         }
         let mut text = format!("local all all {method}\n");
-        for rule in &rules[..=last] {
-            let databases = names(&rule.databases, &["all", "sameuser", "replication"]);
-            let (users, networks) = (names(&rule.users, &["all"]), rule.networks.as_ref());
-            if databases.is_none() || users.is_none() || networks.is_none() {
+        let mut write = |kind: &str, names: &str, networks: &[String], method: &str| {
+            for network in networks {
+                let _ = writeln!(text, "{kind} {names} {network} {method}");
+            }
+        };
+        let anywhere = ANYWHERE.map(str::to_owned);
+        let is_left_to_server = |it: &Rule| it.is_expanded && !rules.iter().any(is_limited);
+        for rule in if lists_hosts { rules } else { &rules[..=last] } {
+            // The server knows a group's new member at once, and no rule depends on the address that it cannot see.
+            if is_left_to_server(rule) && rule.method != Method::Certificate {
+                break;
+            }
+            let lists = [&rule.databases, &rule.users];
+            let is_known =
+                rule.networks.is_some() && !lists.iter().any(|it| it.contains(&Name::Unknown));
+            if !is_known || rule.names_host {
                 lost.insert(rule.line);
-                // Such a line must lock nobody out, so a refusal is left out and anything else is widened.
-                if refuses(rule) {
-                    continue;
-                }
+            }
+            // An unknown rule must lock nobody out, so a refusal is left out and anything else is taken to match.
+            if lists.iter().any(|it| it.is_empty()) || !is_known && setup.refuses(rule) {
+                continue;
             }
             let kind = match (rule.plain, rule.tls) {
                 (false, _) => "hostssl",
                 (_, false) => "hostnossl",
                 _ => "host",
             };
-            let [databases, users] =
-                [databases, users].map(|it| it.unwrap_or_else(|| "all".to_owned()));
-            let method = if refuses(rule) { "reject" } else { method };
-            let networks = networks.map_or(ANYWHERE.map(str::to_owned).into(), |all| {
-                Vec::from_iter(all.iter().map(ToString::to_string))
+            let networks = rule.networks.as_ref().map_or(anywhere.to_vec(), |all| {
+                all.iter().map(ToString::to_string).collect()
             });
-            for network in networks {
-                let _ = writeln!(text, "{kind} {databases} {users} {network} {method}");
-            }
+            let method = if setup.refuses(rule) {
+                "reject"
+            } else {
+                method
+            };
+            write(
+                kind,
+                &lists.map(|it| names(it)).join(" "),
+                &networks,
+                method,
+            );
         }
-        for network in ANYWHERE {
-            let _ = writeln!(text, "host all,replication all {network} {method}");
+        if lists_hosts {
+            // PgBouncer's console has its own list of users, and a client on this host could connect from the pooler's address anyway.
+            write("host", "\"pgbouncer\" all", &anywhere, method);
+            write(
+                "host",
+                "all,replication all",
+                &LOOPBACK.map(str::to_owned),
+                method,
+            );
         }
+        write(
+            "host",
+            "all,replication all",
+            &anywhere,
+            if lists_hosts { "reject" } else { method },
+        );
         Translation {
             text: Some(text),
             lost,
@@ -83,73 +135,83 @@ impl Translation {
     }
 }
 
-/// A list of databases or users for PgBouncer, or `None` if it has a group, a pattern or a file.
-fn names(list: &str, keywords: &[&str]) -> Option<String> {
-    let names = hba::items(list).map(|item| {
-        let name = hba::name(item);
-        match item {
-            _ if keywords.contains(&item) => Some(name),
-            "samerole" | "samegroup" => None,
-            _ if item.starts_with(['+', '@']) || name.starts_with('/') => None,
-            _ => Some(format!("\"{}\"", name.replace('"', "\"\""))),
-        }
+/// A list of databases or users for PgBouncer.
+fn names(list: &[Name]) -> String {
+    let names = list.iter().map(|name| match name {
+        Name::All | Name::Unknown => "all".to_owned(),
+        Name::Replication => "replication".to_owned(),
+        Name::SameUser => "sameuser".to_owned(),
+        // A line break in a role's name must not begin another rule.
+        Name::Exactly(name) => format!(
+            "\"{}\"",
+            name.replace('"', "\"\"").replace(['\n', '\r'], " ")
+        ),
     });
-    Some(names.collect::<Option<Vec<_>>>()?.join(","))
+    Vec::from_iter(names).join(",")
 }
 
 #[cfg(test)]
 mod tests {
+    use howdah_postgres::access::Listing;
+
     use super::*;
 
-    /// The lines between the first and the last two, which are always the same, and the numbers of the lost ones.
-    fn translated(rules: &str, verifies: bool) -> (Vec<String>, Vec<usize>) {
-        let rules = crate::hba::parse(rules, &[]);
-        let Translation { text, lost } = Translation::of(&Vec::from_iter(&rules), "md5", verifies);
-        let lines = Vec::from_iter(text.iter().flat_map(|it| it.lines()).map(str::to_owned));
-        let middle = lines
-            .get(1..lines.len().saturating_sub(2))
-            .unwrap_or_default();
-        (middle.to_vec(), Vec::from_iter(lost))
+    /// The lines that come from the rules, what becomes of all other hosts, and the numbers of the lost lines.
+    fn translated(rules: &str, is_only_way: bool) -> Option<(Vec<String>, String, Vec<usize>)> {
+        let setup = Setup {
+            method: "md5",
+            verifies: false,
+            is_only_way,
+            own: &["10.0.0.1".parse().unwrap()],
+        };
+        let Translation { text, lost } = Translation::of(&Listing::of_text(rules).rules(), setup);
+        let text = text?;
+        let own = text
+            .lines()
+            .skip(1)
+            .take_while(|it| !it.contains("pgbouncer") && !it.contains("all,replication"));
+        let rest = text.split_whitespace().last()?.to_owned();
+        Some((own.map(str::to_owned).collect(), rest, Vec::from_iter(lost)))
     }
 
     #[test]
-    fn rules_that_refuse_nobody_change_nothing() {
-        let rules = "host all all 127.0.0.1/32 trust\nhost all +staff db.example.com md5";
-        assert_eq!(translated(rules, false), (vec![], vec![]));
-        assert_eq!(
-            translated("hostssl all all all cert", true),
-            (vec![], vec![])
-        );
+    fn rules_that_do_not_depend_on_the_address_change_nothing() {
+        let rules = "host all all 127.0.0.1/32 trust\nhost all +staff all md5";
+        assert_eq!(translated(rules, false), None);
+        assert_eq!(translated("host all all 10.0.0.0/8 md5", true), None);
     }
 
     #[test]
-    fn the_order_is_kept_and_nobody_is_trusted() {
+    fn the_order_is_kept_nobody_is_trusted_and_other_hosts_are_refused() {
         let rules = r#"host "my shop",b cron 10.0.0.9 255.255.255.0 trust
             hostssl all "all" fd00::1/64 md5 clientcert=verify-ca
-            hostnossl all all 10.0.0.0/8 reject
-            host all all all md5"#;
+            host all all 192.0.2.0/24 ident
+            hostnossl all all 10.0.0.0/8 reject"#;
         let expected = [
             r#"host "my shop","b" "cron" 10.0.0.0/24 md5"#,
             r#"hostssl all "all" fd00::/64 reject"#,
+            "host all all 192.0.2.0/24 reject",
             "hostnossl all all 10.0.0.0/8 reject",
         ];
-        assert_eq!(
-            translated(rules, false),
-            (expected.map(String::from).into(), vec![])
-        );
+        let expected = (expected.map(String::from).into(), "reject".into(), vec![]);
+        assert_eq!(translated(rules, false), Some(expected));
     }
 
     #[test]
     fn a_line_that_cannot_be_translated_is_named_and_locks_nobody_out() {
-        let rules = "host all +staff 10.0.0.0/8 md5\nhost all /^x 10.0.0.0/8 reject\nhost all app 10.0.0.0/8 reject";
-        let expected = [
-            "host all all 10.0.0.0/8 md5",
-            r#"host all "app" 10.0.0.0/8 reject"#,
-        ];
+        let (lines, _, lost) = translated(
+            "host all app .example.com md5\nhost all all .example.org reject",
+            false,
+        )
+        .unwrap();
         assert_eq!(
-            translated(rules, false),
-            (expected.map(String::from).into(), vec![1, 2])
+            lines,
+            [
+                r#"host all "app" 0.0.0.0/0 md5"#,
+                r#"host all "app" ::/0 md5"#
+            ]
         );
-        assert_eq!(translated("include more.conf", false), (vec![], vec![1]));
+        assert_eq!(lost, [1, 2]);
+        assert_eq!(translated("include more.conf", false).unwrap().2, [1]);
     }
 }

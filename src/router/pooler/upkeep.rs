@@ -89,7 +89,10 @@ impl Upkeep {
         let (is_member, circumstances) = (self.surroundings.is_member, self.circumstances.clone());
         // A disk that hangs must not stop this thread, which follows the primary.
         let reading = tokio::task::spawn_blocking(move || {
-            let access = is_member.then(|| Access::read(&config)).flatten().or(known);
+            let access = is_member
+                .then(|| Access::read(&config, known.as_ref()))
+                .flatten()
+                .or(known);
             let built = password(&config)
                 .and_then(|it| build(&config, access.as_ref(), it, &circumstances));
             (access, built)
@@ -464,7 +467,7 @@ pub async fn validate(config: &Config) -> anyhow::Result<Vec<String>> {
     if config.pooler.listen.is_none() {
         return Ok(Vec::new());
     }
-    let (access, trial) = (Access::read(config), Circumstances::default());
+    let (access, trial) = (Access::read(config, None), Circumstances::default());
     let built = build(config, access.as_ref(), Secret::new("unused"), &trial)?;
     let (mut settings, mut warnings) = (built.settings, built.warnings);
     if let Some(locked) = built.locked_key {

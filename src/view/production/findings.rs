@@ -262,20 +262,20 @@ fn of_ports(facts: &Facts) -> Vec<Finding> {
         found.push(finding(
             "pooler-rules",
             format!("the pooler cannot follow pg_hba.conf (line {}), and may admit clients that it rejects", lines.join(", ")),
-            "Write those rules with names of roles and databases, and with IP addresses. Or give PgBouncer its own, with auth_type: hba and auth_hba_file.",
+            "Write those rules with IP addresses. For a rule about TLS, set client_tls_sslmode: require in pooler.parameters. Or give PgBouncer its own, with auth_type: hba and auth_hba_file.",
         ));
     }
     let lines = facts.server.iter().flat_map(|it| &it.access.by_address);
-    let lines: Vec<String> = lines.map(u32::to_string).collect();
-    if (has_router || pooler.is_some()) && !lines.is_empty() {
+    let lines: Vec<String> = lines.map(usize::to_string).collect();
+    if has_router && !lines.is_empty() {
         let noun = if lines.len() == 1 { "line" } else { "lines" };
         found.push(finding(
             "client-addresses",
             format!(
-                "pg_hba.conf's rules about addresses do not hold as written for clients of the router and the pooler, which arrive from a member's address, and whose roles TLS hides ({noun} {})",
+                "pg_hba.conf's rules about addresses do not hold as written for clients of the router, which arrive from a member's address, and whose roles TLS hides ({noun} {})",
                 lines.join(", ")
             ),
-            "Restrict those ports with a firewall, and let pg_hba.conf decide by role, password or client certificate.",
+            "Give all listed IP addresses the same roles and method, or send such clients to the pooler or to PostgreSQL's port and keep them from the router with a firewall.",
         ));
     }
     found

@@ -76,7 +76,7 @@ fn the_router_and_the_pooler_follow_the_rules() {
     assert!(admits(&member, "cron", 5432));
     assert!(!findings().contains("pooler cannot follow"));
 
-    set_rules("'hostssl all +staff 192.0.2.0/24 reject'");
+    set_rules("'hostssl all +staff .example.com reject'");
     wait_until("the check names the rule", TIMEOUT, || {
         findings().contains("pooler cannot follow")
     });

@@ -12,7 +12,8 @@ use crate::wal::senders;
 pub struct Hazards {
     pub unwaiting_subscriptions: Vec<Subscription>,
     pub unwaiting_sessions: Vec<SessionDefault>,
-    /// The WAL senders that share a member's name.
+    /// The WAL senders that share a member's name. A query of their own finds them, so the JSON of the other hazards lacks them.
+    #[serde(default)]
     pub namesakes: Vec<senders::Namesakes>,
     /// How many queries this standby has cancelled because the primary removed rows that they needed. It is zero with `hot_standby_feedback`.
     pub cancelled_queries: u64,

@@ -10,6 +10,7 @@ mod counters;
 mod drain;
 mod files;
 mod instance;
+mod outdated;
 mod own_session;
 mod pause;
 mod program;
@@ -168,6 +169,8 @@ impl Pooler {
 }
 
 /// Pauses and resumes PgBouncer as the primary stops and returns, and reads its figures in between. Returns if the router's updates end.
+///
+/// Every command that overrides PgBouncer's limits is given from here, so that none lifts the limits that another relies on.
 async fn follow_primary(instance: &Instance, mut surroundings: Surroundings) {
     let (mut pause, mut console) = (Pause::default(), instance.console());
     loop {
@@ -175,12 +178,42 @@ async fn follow_primary(instance: &Instance, mut surroundings: Surroundings) {
         if let Some(order) = pause.next(primary, clock::now()) {
             give(order, primary, instance, &mut console).await;
         }
+        if primary == Primary::Serves {
+            tend_pools(instance, &mut console, surroundings.primary.clone()).await;
+        }
         surroundings.counters.record(console.counters().await.ok());
         let pause_left = pause.ends().map(|end| clock::now().until(end));
         tokio::select! {
             changed = surroundings.primary.changed() => if changed.is_err() { return },
+            () = instance.outdated().added() => {}
             () = tokio::time::sleep_until(clock::beat(CHECK_INTERVAL)) => {}
             () = tokio::time::sleep(pause_left.unwrap_or_default()), if pause_left.is_some() => {}
+        }
+    }
+}
+
+/// Lets stuck cancel requests out, and renews outdated pools. A primary that stops serving interrupts it, because the pause must not wait.
+async fn tend_pools(
+    instance: &Instance,
+    console: &mut Console,
+    mut primary: watch::Receiver<Primary>,
+) {
+    let tending = async {
+        console.pass_cancel_requests().await?;
+        instance.outdated().renew(console).await
+    };
+    let outcome = tokio::select! {
+        done = tending => done,
+        _ = primary.wait_for(|it| *it != Primary::Serves) => Ok(()),
+    };
+    // A console that does not answer at all shows in the pooler's figures.
+    if console.has_changed_limits {
+        let restored = instance.restore_limits(console).await;
+        if let Err(error) = outcome.and(restored.context("restore PgBouncer's limits")) {
+            let error = causes::line(&error);
+            tracing::warn!(
+                "the pooler may hold up a cancel request, or give new sessions old settings, until it tries again: {error}"
+            );
         }
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn prepare_with_defaults(count: usize) -> (Cluster, Vec<u16>) {
 }
 
 /// The process ID and the configuration file of a member's pooler.
-fn find(node: &Node) -> Option<(Pid, PathBuf)> {
+pub(crate) fn find(node: &Node) -> Option<(Pid, PathBuf)> {
     let router = node.child("router")?.as_raw_nonzero();
     let children = fs::read_to_string(format!("/proc/{router}/task/{router}/children")).ok()?;
     children.split_whitespace().find_map(|pid| {

@@ -1,14 +1,17 @@
 //! The pooler with its default settings, which is session mode.
 
+use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use howdah_support::clock;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::{CancelToken, Client, Error, NoTls};
 
-use crate::cluster::{Cluster, TIMEOUT, wait_until};
-use crate::pooler::{await_pooler, client_of, connect, in_runtime, prepare_with_defaults};
+use crate::cluster::{Cluster, PROGRAMS, TIMEOUT, as_database_user, wait_until};
+use crate::pooler::{await_pooler, client_of, connect, find, in_runtime, prepare_with_defaults};
 use crate::restore::ctl;
 
 const BLOCKED: &str = "clients of the pooler wait until others disconnect";
@@ -104,17 +107,55 @@ fn two_hundred_idle_clients_leave_a_fifth_free_and_are_reported() {
 fn a_query_can_be_cancelled_while_other_clients_wait() {
     let (cluster, ports) = start(1);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let client = runtime.block_on(session(ports[0]));
-    let token = client.cancel_token();
-    let sleeping = runtime.spawn(async move { client.batch_execute("SELECT pg_sleep(600)").await });
-    let _others: Vec<_> = (0..90).map(|_| runtime.spawn(session(ports[0]))).collect();
     let node = &cluster.nodes[0];
-    node.await_log(BLOCKED);
-    runtime.block_on(async {
-        token.cancel_query(NoTls).await.unwrap();
-        let ended = timeout(TIMEOUT, sleeping).await.unwrap().unwrap();
-        assert_eq!(ended.unwrap_err().code().unwrap().code(), "57014");
+    let clients = [(); 3].map(|()| runtime.block_on(session(ports[0])));
+    let [first, second, third] = clients.map(|client| {
+        let token = client.cancel_token();
+        let sleeping =
+            runtime.spawn(async move { client.batch_execute("SELECT pg_sleep(600)").await });
+        (token, sleeping)
     });
+    let cancel = |(token, sleeping): (CancelToken, JoinHandle<Result<(), Error>>)| {
+        runtime.block_on(async {
+            token.cancel_query(NoTls).await.unwrap();
+            let ended = timeout(TIMEOUT, sleeping).await.unwrap().unwrap();
+            assert_eq!(ended.unwrap_err().code().unwrap().code(), "57014");
+        });
+    };
+    let _others: Vec<_> = (0..90).map(|_| runtime.spawn(session(ports[0]))).collect();
+    let count = || {
+        node.query("SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'")
+            .parse::<u32>()
+            .unwrap()
+    };
+    wait_until("the pooler has what it may", TIMEOUT, || count() >= 70);
+    cancel(first);
+
+    // Clients of another port leave the pooler less than it has already.
+    let _direct = [(); 7].map(|()| runtime.block_on(session(node.port)));
+    let (_, file) = find(node).unwrap();
+    wait_until("the pool is made smaller", TIMEOUT, || {
+        fs::read_to_string(&file).is_ok_and(|it| it.contains("default_pool_size = 1\n"))
+    });
+    let before = count();
+    cancel(second);
+    assert!(count() <= before);
+
+    // A renewed pool logs in for its next client whatever its size, and the router holds that login up.
+    node.query("ALTER ROLE app SET timezone = 'Asia/Tokyo'");
+    node.await_log("RECONNECT 'postgres'");
+    let _late = runtime.spawn(session(ports[0]));
+    wait_until("the login has begun", TIMEOUT, || {
+        let mut psql = Command::new(format!("{PROGRAMS}/psql"));
+        let address = format!(
+            "host={} port={} user=pgbouncer",
+            file.parent().unwrap().display(),
+            ports[0]
+        );
+        let pools = as_database_user(psql.args(["-XAxw", &address, "-c", "SHOW POOLS"])).output();
+        String::from_utf8_lossy(&pools.unwrap().stdout).contains("sv_login|1")
+    });
+    cancel(third);
 }
 
 #[test]

@@ -288,3 +288,45 @@ fn no_client_runs_under_anothers_name() {
         }
     });
 }
+
+#[test]
+fn new_sessions_get_changed_settings_while_transactions_and_other_databases_go_on() {
+    let (cluster, port) = start_one(&[]);
+    await_pooler(port);
+    let node = &cluster.nodes[0];
+    node.query("CREATE ROLE app LOGIN PASSWORD 'x'");
+    node.query("CREATE DATABASE shop");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let open = |user, password, database| {
+        let config = client_of(port, user, password, database);
+        runtime.block_on(connect(&config)).unwrap()
+    };
+    let ask = |client: &Client, query: &str| runtime.block_on(text(client, query));
+    let await_value = |name: &str, value: &str| {
+        wait_until(
+            &format!("a new session has {name} = {value}"),
+            TIMEOUT,
+            || ask(&open("app", "x", "shop"), &format!("SHOW {name}")) == value,
+        );
+    };
+    let pid = "SELECT pg_backend_pid()::text";
+    let (busy, other) = (
+        open("app", "x", "shop"),
+        open("postgres", "super", "postgres"),
+    );
+    runtime.block_on(busy.batch_execute("BEGIN")).unwrap();
+    let before = [ask(&busy, pid), ask(&other, pid)];
+    await_value("DateStyle", "ISO, MDY");
+
+    node.query("ALTER ROLE app SET timezone = 'Asia/Tokyo'");
+    await_value("timezone", "Asia/Tokyo");
+    node.query("ALTER DATABASE shop SET search_path = v2");
+    await_value("search_path", "v2");
+    node.query("ALTER DATABASE shop RESET ALL");
+    await_value("search_path", "\"$user\", public");
+    assert_eq!([ask(&busy, pid), ask(&other, pid)], before);
+
+    cluster.configure(r#"{"postgresql": {"parameters": {"datestyle": "ISO, DMY"}}}"#);
+    await_value("DateStyle", "ISO, DMY");
+    runtime.block_on(busy.batch_execute("COMMIT")).unwrap();
+}

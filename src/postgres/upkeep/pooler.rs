@@ -43,9 +43,49 @@ pub struct PrimaryFacts {
     pub has_lookup_database: bool,
     /// The connection limits of roles whose names PgBouncer's configuration takes without quotes.
     pub role_limits: BTreeMap<String, u32>,
+    /// Digests of the settings that new sessions get.
+    pub session_defaults: BTreeMap<Sessions, String>,
+}
+
+/// The sessions of a role in a database. `None` stands for every role or database.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sessions {
+    pub role: Option<String>,
+    pub database: Option<String>,
+}
+
+/// The rows of [`PrimaryFacts::session_defaults`], from `ALTER ROLE … SET`, `ALTER DATABASE … SET` and the server's configuration.
+///
+/// A name outside ASCII may be in any encoding, so it counts as every name. The server's values are read from `reset_val`, because PgBouncer overrides
+/// some in this session too. The contexts that are left out reach open connections with a reload, and are not reported to clients.
+const SESSION_DEFAULTS_SQL: &str = "SELECT r, d, pg_catalog.md5(pg_catalog.string_agg(v, ' ' ORDER BY v COLLATE \"C\")) FROM ( \
+     SELECT CASE WHEN rolname ~ '^[ -~]+$' THEN rolname END, CASE WHEN datname ~ '^[ -~]+$' THEN datname END, ROW(setrole, setdatabase, setconfig)::text \
+     FROM pg_catalog.pg_db_role_setting LEFT JOIN pg_catalog.pg_roles r ON r.oid = setrole LEFT JOIN pg_catalog.pg_database d ON d.oid = setdatabase \
+     UNION ALL SELECT NULL, NULL, ROW(name, reset_val)::text FROM pg_catalog.pg_settings \
+     WHERE context IN ('user', 'backend', 'superuser-backend') OR name IN ('server_version', 'session_preload_libraries')) s (r, d, v) GROUP BY r, d";
+
+async fn session_defaults(
+    client: &tokio_postgres::Client,
+) -> anyhow::Result<BTreeMap<Sessions, String>> {
+    let mut digests = BTreeMap::new();
+    for message in client.simple_query(SESSION_DEFAULTS_SQL).await? {
+        if let tokio_postgres::SimpleQueryMessage::Row(row) = message {
+            let text = |at: usize| anyhow::Ok(row.try_get(at)?.map(str::to_owned));
+            let (role, database) = (text(0)?, text(1)?);
+            digests.insert(Sessions { role, database }, text(2)?.unwrap_or_default());
+        }
+    }
+    Ok(digests)
 }
 
 impl PrimaryFacts {
+    /// The sessions that would begin with other settings now than they did `before`.
+    pub fn changed_since<'a>(&'a self, before: &'a PrimaryFacts) -> impl Iterator<Item = Sessions> {
+        let (now, then) = (&self.session_defaults, &before.session_defaults);
+        let all = now.keys().chain(then.keys());
+        all.filter(|it| now.get(it) != then.get(it)).cloned()
+    }
+
     /// Asks through a session of [`ROLE`].
     pub async fn take(client: &tokio_postgres::Client) -> anyhow::Result<PrimaryFacts> {
         let query = format!(
@@ -65,6 +105,7 @@ impl PrimaryFacts {
                     connections: number(1)?,
                     has_lookup_database: row.try_get(2)? == Some("t"),
                     role_limits: serde_json::from_str(row.try_get(3)?.unwrap_or("{}"))?,
+                    session_defaults: session_defaults(client).await?,
                 });
             }
         }

@@ -17,11 +17,22 @@ const CONSOLE: &str = "pgbouncer";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long logins to the server get to complete, and how often that is checked. It is half of the default `drain_timeout`.
 const LOGIN_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(2));
+/// More connections than any server admits.
+const ENDLESS_POOL_SIZE: u32 = 1 << 18;
+
+/// A row of `SHOW POOLS`. A name that is not UTF-8 is `None`.
+pub(super) struct Pool {
+    pub(super) role: Option<String>,
+    pub(super) database: Option<String>,
+    pub(super) is_logging_in: bool,
+}
 
 /// A session on the console. It is opened when needed.
 pub(super) struct Console {
     address: tokio_postgres::Config,
     client: Option<Client>,
+    /// This session has overridden the configured limits on server connections.
+    pub(super) has_changed_limits: bool,
 }
 
 impl Console {
@@ -31,6 +42,7 @@ impl Console {
         Console {
             address: socket,
             client: None,
+            has_changed_limits: false,
         }
     }
 
@@ -89,11 +101,39 @@ impl Console {
                 PoolUse {
                     servers: u32::try_from(servers).unwrap_or(u32::MAX),
                     waiting: u32::try_from(number(pool, "cl_waiting")).unwrap_or(u32::MAX),
+                    cancels_after_login: has_cancel_request(pool) && is_logging_in(pool),
                 }
             });
         Ok(pools
             .filter(|it| it.servers > 0 || it.waiting > 0)
             .collect())
+    }
+
+    /// Every pool that connects to the server, including the one for look-ups.
+    pub(super) async fn all_pools(&mut self) -> anyhow::Result<Vec<Pool>> {
+        let rows = self.run("SHOW POOLS").await?;
+        let rows = rows
+            .iter()
+            .filter(|it| text(it, "database") != Some(CONSOLE));
+        let pool = |row| Pool {
+            role: text(row, "user").map(str::to_owned),
+            database: text(row, "database").map(str::to_owned),
+            is_logging_in: is_logging_in(row),
+        };
+        Ok(rows.map(pool).collect())
+    }
+
+    /// Lets out the cancel requests for which PgBouncer opens no connection. The caller restores the limits afterwards.
+    ///
+    /// PgBouncer opens none for a pool that has twice its size, as a pool may after it was made smaller. A lasting larger size would let the other pools
+    /// grow. So the size is lifted for a moment, while `max_db_connections`, which does not apply to cancel requests, keeps logins back.
+    pub(super) async fn pass_cancel_requests(&mut self) -> anyhow::Result<()> {
+        let is_stuck = |it: &SimpleQueryRow| has_cancel_request(it) && !is_logging_in(it);
+        if self.run("SHOW POOLS").await?.iter().any(is_stuck) {
+            self.limit_logins(ENDLESS_POOL_SIZE).await?;
+            self.await_no_pool(has_cancel_request).await?;
+        }
+        Ok(())
     }
 
     /// Whether PgBouncer is paused, and no application has a transaction left.
@@ -142,11 +182,26 @@ impl Console {
     /// `PAUSE` and `RECONNECT` close a connection that is being opened, even one for a cancel request. PgBouncer takes that for a failed login, and
     /// disconnects every client of the pool that sends a query before the next login has succeeded.
     pub(super) async fn stop_logins(&mut self) -> anyhow::Result<bool> {
+        // A cancel request may exceed the limit until the pool has twice its size.
+        self.limit_logins(0).await?;
+        self.await_no_pool(is_logging_in).await
+    }
+
+    async fn limit_logins(&mut self, pool_size: u32) -> anyhow::Result<()> {
+        self.has_changed_limits = true;
         self.run("SET max_db_connections = 1").await?;
-        // A cancel request may exceed that limit until the pool has twice its size.
-        self.run("SET default_pool_size = 0").await?;
+        self.run(&format!("SET default_pool_size = {pool_size}"))
+            .await
+            .map(drop)
+    }
+
+    /// Waits until no pool meets the condition. Returns `false` if that takes too long.
+    async fn await_no_pool(
+        &mut self,
+        condition: fn(&SimpleQueryRow) -> bool,
+    ) -> anyhow::Result<bool> {
         let began = clock::now();
-        while (self.run("SHOW POOLS").await?.iter()).any(|pool| number(pool, "sv_login") > 0) {
+        while self.run("SHOW POOLS").await?.iter().any(condition) {
             if clock::now().since(began) >= LOGIN_WAIT.0 {
                 return Ok(false);
             }
@@ -154,6 +209,14 @@ impl Console {
         }
         Ok(true)
     }
+}
+
+fn is_logging_in(pool: &SimpleQueryRow) -> bool {
+    number(pool, "sv_login") > 0
+}
+
+fn has_cancel_request(pool: &SimpleQueryRow) -> bool {
+    number(pool, "cl_waiting_cancel_req") > 0
 }
 
 fn is_of_application(pool: &SimpleQueryRow) -> bool {

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use super::console::Console;
 use super::counters::SharedCounters;
 use super::files::RuntimeDir;
+use super::outdated::Outdated;
 use super::program::{self, Program};
 use super::servers::Listeners;
 use super::settings::PgBouncerSettings;
@@ -39,6 +40,7 @@ pub(super) struct Instance {
     port: u16,
     /// The commands that restore the configured limits on server connections.
     limits: RefCell<[String; 2]>,
+    outdated: Outdated,
     server: Listeners,
     home: RuntimeDir,
 }
@@ -111,6 +113,7 @@ impl Instance {
             can_stop_listening: program.can_stop_listening(),
             port,
             limits: RefCell::new(settings.limits()),
+            outdated: Outdated::default(),
             server,
             home,
         };
@@ -188,6 +191,10 @@ impl Instance {
         Console::new(self.socket())
     }
 
+    pub(super) fn outdated(&self) -> &Outdated {
+        &self.outdated
+    }
+
     pub(super) fn signal(&self, signal: Signal) -> std::io::Result<()> {
         self.process.signal(signal).map(drop)
     }
@@ -201,14 +208,20 @@ impl Instance {
 
     /// Ends a pause, and lifts the limits of [`Console::stop_logins`].
     pub(super) async fn resume(&self, console: &mut Console) -> std::io::Result<()> {
+        self.restore_limits(console).await?;
+        self.signal(Signal::USR2)
+    }
+
+    /// Sets the limits on server connections back to the configured ones.
+    pub(super) async fn restore_limits(&self, console: &mut Console) -> std::io::Result<()> {
+        console.has_changed_limits = false;
         let commands = self.limits.borrow().clone();
         for command in commands {
             // A reload does the same, but clients would wait while it reads the certificates.
             if console.run(&command).await.is_err() {
-                self.signal(Signal::HUP)?;
-                break;
+                return self.signal(Signal::HUP);
             }
         }
-        self.signal(Signal::USR2)
+        Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! The pooler's own session through PgBouncer, as the role that looks up users.
 //!
 //! While it is open, PgBouncer keeps a server connection of that role. By that connection, an agent that is about to stop the server sees that there
-//! is a pooler and whether its clients have finished. Through the session, the pooler notices a new server version and a new password of its role.
+//! is a pooler and whether its clients have finished. Through the session, the pooler notices a new server version, changed settings and a new password of its role.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,6 @@ use howdah_core::backoff::Backoff;
 use howdah_core::secret::Secret;
 use howdah_postgres::upkeep::pooler::{self, PrimaryFacts, ROLE};
 use howdah_support::{causes, clock};
-use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -27,8 +26,6 @@ const RECONNECT_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 /// How often the role is checked for a password that it is expected to get.
 const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the file with the password is checked, because a rewind or a clone removes it.
-const REMEMBER_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a draining primary's pools are checked for transactions.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// How long a trial login may take.
@@ -98,8 +95,8 @@ impl Census {
     }
 }
 
-/// The time after which a changed connection limit is noticed.
-const FACTS_INTERVAL: Duration = Duration::from_secs(30);
+/// The time after which a changed setting or connection limit is noticed.
+const FACTS_INTERVAL: Duration = clock::BEAT.saturating_mul(4);
 
 /// Keeps the session open. Returns only when the role may have got the configured password in place of the one in use.
 pub(super) async fn keep(
@@ -112,26 +109,14 @@ pub(super) async fn keep(
     loop {
         let attending = async {
             let (client, connection) = login(instance, &passwords.in_use).connect(NoTls).await?;
-            let told = connection.parameter("server_version").map(str::to_owned);
             tokio::select! {
                 ended = connection => Ok(ended.map(|()| Finding::Closed)?),
-                found = watch_server(instance, &client, told, &passwords, &mut surroundings, &mut wait, facts) => found,
+                found = watch_server(instance, &client, &passwords, &mut surroundings, &mut wait, facts) => found,
             }
         };
         let found = attending.await;
-        match found {
-            Ok(Finding::OtherVersion) => {
-                if let Err(error) = forget_version(instance).await {
-                    tracing::warn!(
-                        "the pooler may tell clients the server's previous version: {}",
-                        causes::line(&error)
-                    );
-                }
-            }
-            Ok(Finding::Closed) | Err(_) => {}
-            Ok(Finding::ConfiguredPassword) => {
-                return;
-            }
+        if matches!(found, Ok(Finding::ConfiguredPassword)) {
+            return;
         }
         tokio::time::sleep(wait.step()).await;
         if found.is_err() && passwords.in_use != passwords.configured {
@@ -143,16 +128,13 @@ pub(super) async fn keep(
 /// Why the session ends.
 enum Finding {
     Closed,
-    /// The server's version is not the one that PgBouncer tells its clients.
-    OtherVersion,
     ConfiguredPassword,
 }
 
-/// Looks at each new primary, and keeps looking while the role's password is expected to change. Resets `backoff` when all is well.
+/// Looks at each new primary and every few seconds, and more often while the role's password is expected to change. Resets `backoff` when all is well.
 async fn watch_server(
     instance: &Instance,
     client: &Client,
-    told_version: Option<String>,
     passwords: &Passwords,
     surroundings: &mut Surroundings,
     backoff: &mut Backoff,
@@ -160,7 +142,8 @@ async fn watch_server(
 ) -> anyhow::Result<Finding> {
     let primary = &mut surroundings.primary;
     let is_rotating = passwords.in_use != passwords.configured;
-    let look = "SELECT pg_catalog.current_setting('server_version'), rolpassword FROM pg_catalog.pg_authid WHERE rolname = current_user";
+    let mut has_warned = false;
+    let look = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname = current_user";
     loop {
         let exists = |it: &Primary| matches!(it, Primary::Serves | Primary::Drains);
         if *primary.wait_for(exists).await? == Primary::Drains {
@@ -172,15 +155,19 @@ async fn watch_server(
             continue;
         }
         let taken = PrimaryFacts::take(client).await?;
+        instance
+            .outdated()
+            .add(taken.changed_since(&facts.borrow()));
         facts.replace(taken);
-        for message in client.simple_query(look).await? {
+        let messages = match is_rotating {
+            true => client.simple_query(look).await?,
+            false => Vec::new(),
+        };
+        for message in messages {
             let SimpleQueryMessage::Row(row) = message else {
                 continue;
             };
-            if row.try_get(0)? != told_version.as_deref() {
-                return Ok(Finding::OtherVersion);
-            }
-            let stored = row.try_get(1)?.filter(|_| is_rotating);
+            let stored = row.try_get(0)?;
             if stored.and_then(|it| is_password(it, passwords.configured.expose())) == Some(true) {
                 // The delay limits the trials if the login fails for another reason.
                 tokio::time::sleep(RECONNECT_BACKOFF.pause()).await;
@@ -192,7 +179,7 @@ async fn watch_server(
             _ = primary.changed() => {}
             () = tokio::time::sleep(PASSWORD_POLL_INTERVAL), if is_rotating => {}
             () = tokio::time::sleep_until(clock::beat(FACTS_INTERVAL)) => {}
-            () = remember(passwords) => {}
+            () = remember(passwords, &mut has_warned) => {}
         }
     }
 }
@@ -212,19 +199,20 @@ async fn outlast_clients(
     Ok(client.batch_execute("ROLLBACK").await?)
 }
 
-/// Keeps the password that works on disk, for a start with another replication password before the leader has changed the role's. Never returns.
-async fn remember(passwords: &Passwords) {
-    while let Some(data_dir) = passwords.data_dir.clone() {
+/// Keeps the password that works on disk, for a start with another replication password before the leader has changed the role's. It runs
+/// after each look at the primary, because a rewind or a clone removes the file. Never returns.
+async fn remember(passwords: &Passwords, has_warned: &mut bool) {
+    if let Some(data_dir) = passwords.data_dir.clone() {
         let password = passwords.in_use.clone();
         let writing = tokio::task::spawn_blocking(move || write_down(&data_dir, &password));
-        if let Ok(Err(error)) = writing.await {
+        if let Ok(Err(error)) = writing.await
+            && !std::mem::replace(has_warned, true)
+        {
             let error = causes::line(&error);
             tracing::warn!(
                 "this pooler may refuse logins during a rotation of the replication password: {error}"
             );
-            break;
         }
-        tokio::time::sleep(REMEMBER_INTERVAL).await;
     }
     std::future::pending().await
 }
@@ -236,24 +224,4 @@ fn write_down(data_dir: &Path, password: &Secret) -> anyhow::Result<()> {
         return Ok(());
     }
     place(&password_file(data_dir), password.expose())
-}
-
-/// Makes PgBouncer reopen its server connections. Only then does it forget what it tells new clients about the server.
-async fn forget_version(instance: &Instance) -> anyhow::Result<()> {
-    let mut console = instance.console();
-    // The limits must be lifted even if this future is dropped.
-    let _reload = ReloadOnDrop(instance);
-    if console.stop_logins().await? {
-        console.run("RECONNECT").await?;
-    }
-    Ok(())
-}
-
-struct ReloadOnDrop<'a>(&'a Instance);
-
-impl Drop for ReloadOnDrop<'_> {
-    fn drop(&mut self) {
-        // This fails only if PgBouncer is gone.
-        let _ = self.0.signal(Signal::HUP);
-    }
 }

@@ -24,6 +24,8 @@ pub(super) struct PoolUse {
     pub(super) servers: u32,
     /// Its clients that wait for one.
     pub(super) waiting: u32,
+    /// A cancel request waits until a login of this pool has ended.
+    pub(super) cancels_after_login: bool,
 }
 
 /// What a pooler knows of the server's connections.
@@ -59,6 +61,11 @@ impl Usage {
 
     fn pooled(&self) -> u32 {
         self.connections - self.connections.div_ceil(SPARED_DIVISOR)
+    }
+
+    /// What the pools may have with half of the spared connections.
+    fn left_in_need(&self) -> u32 {
+        self.left_of(self.pooled().midpoint(self.connections))
     }
 
     fn left_of(&self, connections: u32) -> u32 {
@@ -115,6 +122,10 @@ impl Share<'_> {
         if starved > 0 {
             limit = limit.max(self.room_for_firsts().min(held + starved));
         }
+        // A login that the router holds up must get through, or the pool's cancel requests never do.
+        if self.usage.pools.iter().any(|it| it.cancels_after_login) {
+            limit = limit.max(self.usage.left_in_need().min(held));
+        }
         limit + LATE_LOGIN
     }
 
@@ -142,8 +153,7 @@ impl Share<'_> {
 
     /// How far the pools' first connections may go. They get half of the spared ones, unless the pools must take turns even then.
     fn room_for_firsts(&self) -> u32 {
-        let usage = self.usage;
-        let room = usage.left_of(usage.pooled().midpoint(usage.connections));
+        let room = self.usage.left_in_need();
         match !self.is_session_mode && self.demand(1) <= room {
             true => room,
             false => 0,
@@ -172,7 +182,11 @@ mod tests {
             poolers: 3,
             pools: pools
                 .iter()
-                .map(|&(servers, waiting)| PoolUse { servers, waiting })
+                .map(|&(servers, waiting)| PoolUse {
+                    servers,
+                    waiting,
+                    cancels_after_login: false,
+                })
                 .collect(),
             others: Some(others),
         }
@@ -223,6 +237,18 @@ mod tests {
     fn a_pool_gets_its_first_connection_from_the_spared_ones() {
         assert_eq!(shared(&[(24, 9), (0, 1)], 55).1, 25);
         assert_eq!(shared(&[(1, 1); 75], 6).0, Some(1));
+    }
+
+    #[test]
+    fn a_login_ahead_of_a_cancel_request_gets_one_of_half_the_spared_connections() {
+        let limit = |others, cancels_after_login| {
+            let mut usage = usage(&[(60, 5)], others);
+            usage.pools[0].cancels_after_login = cancels_after_login;
+            usage.share(&pooler("session", None)).limit()
+        };
+        assert!(limit(20, false) <= 60);
+        assert_eq!(limit(20, true), 61);
+        assert!(limit(30, true) <= 60);
     }
 
     #[test]

@@ -76,6 +76,12 @@ fn a_subscription_waits_for_the_standbys_unless_it_declines() {
     cluster.configure(r#"{"pause": false}"#);
     node.await_log("the subscription feed in shop now has synchronous_commit = on");
     assert_eq!(waiting(), "feed");
+    wait_until("the watch only reads", TIMEOUT, || {
+        node.query(
+            "SELECT query FROM pg_stat_activity WHERE application_name = 'Patroni subscriptions'",
+        )
+        .starts_with("SELECT FROM pg_catalog.pg_subscription")
+    });
     let said = check(node);
     let lines: Vec<&str> = said.lines().filter(|it| it.contains("ALTER")).collect();
     assert!(

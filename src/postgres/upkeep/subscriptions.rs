@@ -67,9 +67,15 @@ pub async fn disable(session: &Session, version: PgVersion) -> Result<Vec<String
 /// Makes the subscriptions that have PostgreSQL's default wait for the synchronous standbys, and returns their names. Running workers read the
 /// change by themselves.
 pub async fn make_synchronous(session: &Session) -> Result<Vec<String>, SqlError> {
+    let is_due = format!("subsynccommit = 'off' AND {OF_USERS}");
+    // Even an UPDATE that finds no row takes a write lock on the catalogue, and appears in a log of changes.
+    let look = format!("SELECT FROM pg_catalog.pg_subscription WHERE {is_due}");
+    if session.query(&look, &[]).await?.is_empty() {
+        return Ok(Vec::new());
+    }
     let statement = format!(
         "UPDATE pg_catalog.pg_subscription AS s SET subsynccommit = 'on' FROM pg_catalog.pg_database AS d
-        WHERE subsynccommit = 'off' AND {OF_USERS} AND d.oid = s.subdbid RETURNING s.subname::text, d.datname::text"
+        WHERE {is_due} AND d.oid = s.subdbid RETURNING s.subname::text, d.datname::text"
     );
     Ok(names(&session.query(&statement, &[]).await?))
 }

@@ -19,7 +19,7 @@ const WAL_LIMIT: &str = "postgresql.parameters.max_slot_wal_keep_size";
 const CONSUMERS_WAIT: &str = "consumers_wait_for_standbys";
 const STALL_TIMEOUT: &str = "stall_failover_timeout";
 
-fn all() -> [(&'static str, Value); 12] {
+fn all() -> [(&'static str, Value); 11] {
     [
         ("synchronous_mode", json!("quorum")),
         ("failsafe_mode", json!(true)),
@@ -38,7 +38,6 @@ fn all() -> [(&'static str, Value); 12] {
             "postgresql.parameters.password_encryption",
             json!("scram-sha-256"),
         ),
-        ("postgresql.parameters.log_lock_waits", json!("on")),
         (WAL_LIMIT, json!("10GB")),
     ]
 }
@@ -198,7 +197,7 @@ mod tests {
         let found = missing(&json!({}), &json!({}), &in_files);
         let keys = found.to_write.iter().map(|it| it.0);
         let parameters: Vec<_> = keys.filter_map(|it| it.strip_prefix(PARAMETERS)).collect();
-        assert_eq!(parameters, ["password_encryption", "log_lock_waits"]);
+        assert_eq!(parameters, ["password_encryption"]);
         let [prefix, limit] = &found.advice[..] else {
             panic!("{found:?}")
         };

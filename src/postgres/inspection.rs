@@ -5,6 +5,7 @@ pub mod buffers;
 pub mod exposure;
 pub mod finding;
 pub mod hazards;
+pub mod lock_waits;
 pub mod observe;
 pub mod production;
 mod statement_text;

@@ -162,3 +162,112 @@ fn it_does_not_wait_behind_a_locked_catalog() {
     clients.run(&holder, "ROLLBACK");
     assert!(!sessions(node).is_empty());
 }
+
+/// What `activity` shows once a session waits for a lock to run `statement`. Then `release` must let that session go on.
+fn while_blocked(node: &Node, database: &str, statement: &str, release: impl FnOnce(&str)) {
+    let session = node.session();
+    let (database, statement) = (database.to_owned(), statement.to_owned());
+    let waiter = std::thread::spawn(move || session.run_in(&database, &statement));
+    wait_until("the statement waits", TIMEOUT, || {
+        node.query("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1"
+    });
+    release(&ctl(node, &["activity", "--member", &node.name]).unwrap());
+    wait_until("the statement goes on", TIMEOUT, || waiter.is_finished());
+    waiter.join().unwrap().unwrap();
+}
+
+#[test]
+fn only_a_prepared_transaction_that_provably_blocks_is_to_be_rolled_back() {
+    let mut cluster = Cluster::prepare(1);
+    let variable = "PATRONI_POSTGRESQL_PARAMETERS_MAX_PREPARED_TRANSACTIONS".to_owned();
+    (cluster.nodes[0].environment).insert(variable, "20".to_owned());
+    cluster.nodes[0].start();
+    cluster.await_healthy();
+    let node = &cluster.nodes[0];
+    node.query("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0");
+    let run = |statement: &str| node.sql_in("latin", statement).unwrap();
+    run("CREATE TABLE stock AS SELECT 1 AS n");
+    for n in 0..11 {
+        run(&format!(
+            "BEGIN; TABLE stock; PREPARE TRANSACTION 'reader-{n}'"
+        ));
+    }
+    run(r"BEGIN; UPDATE stock SET n = 2; PREPARE TRANSACTION E'it''s \\ gr\xf6\xdfer\n'");
+
+    // All twelve have a lock on the table, and the server does not say which of them conflicts.
+    while_blocked(
+        node,
+        "latin",
+        "DO $$ BEGIN LOCK stock IN SHARE MODE; EXCEPTION WHEN query_canceled THEN END $$",
+        |screen| {
+            assert!(
+                screen.contains("none is known") && !screen.contains("ROLLBACK"),
+                "{screen}"
+            );
+            run("SELECT pg_cancel_backend(pid) FROM pg_locks WHERE NOT granted");
+        },
+    );
+    while_blocked(node, "latin", "UPDATE stock SET n = 3", |screen| {
+        let endings = Vec::from_iter(screen.lines().filter(|it| it.contains("ROLLBACK")));
+        assert!(
+            matches!(endings[..], [it] if it.ends_with("in the database latin")),
+            "{screen}"
+        );
+        run(endings[0]);
+    });
+    assert_eq!(run("SELECT count(*) FROM pg_prepared_xacts"), "11");
+}
+
+#[test]
+fn nothing_is_offered_to_end_replay_or_a_commit_that_waits_for_a_standby() {
+    let mut cluster = Cluster::prepare(2);
+    for node in &mut cluster.nodes {
+        let variable = "PATRONI_POSTGRESQL_PARAMETERS_MAX_PREPARED_TRANSACTIONS".to_owned();
+        node.environment.insert(variable, "5".to_owned());
+        node.start();
+    }
+    cluster.await_healthy();
+    let leader = cluster.await_primary();
+    let (primary, standby) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
+    primary.query("CREATE TABLE stock AS SELECT 1 AS n");
+    let held = (primary.session()).hold("postgres", "BEGIN; LOCK stock; SELECT pg_switch_wal()");
+    wait_until("the standby has replayed the lock", TIMEOUT, || {
+        standby.query("SELECT count(*) FROM pg_locks WHERE mode = 'AccessExclusiveLock'") == "1"
+    });
+    while_blocked(standby, "postgres", "TABLE stock", |screen| {
+        assert!(
+            screen.contains("replays WAL") && !screen.contains("To end"),
+            "{screen}"
+        );
+        drop(held);
+        primary.query("CREATE TABLE flushes_the_abort ()");
+    });
+
+    primary.query("CREATE TABLE orders AS SELECT 1 AS n");
+    primary.query("BEGIN; UPDATE orders SET n = 2; PREPARE TRANSACTION 'decided'");
+    cluster.configure(r#"{"postgresql": {"parameters": {"synchronous_standby_names": "absent"}}}"#);
+    wait_until("commits wait", TIMEOUT, || {
+        primary.query("SHOW synchronous_standby_names") == "absent"
+    });
+    let waiting =
+        "FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND application_name = 'psql'";
+    for (commit, table, note) in [
+        ("UPDATE stock SET n = 2", "stock", "has committed"),
+        ("COMMIT PREPARED 'decided'", "orders", "none is known"),
+    ] {
+        let session = primary.session();
+        let committing = std::thread::spawn(move || session.run(commit));
+        wait_until("the commit waits", TIMEOUT, || {
+            primary.query(&format!("SELECT count(*) {waiting}")) == "1"
+        });
+        let update = format!("BEGIN; UPDATE {table} SET n = 3; ROLLBACK");
+        while_blocked(primary, "postgres", &update, |screen| {
+            assert!(
+                screen.contains(note) && !screen.contains("To end"),
+                "{screen}"
+            );
+            primary.query(&format!("SELECT pg_cancel_backend(pid) {waiting}"));
+        });
+        committing.join().unwrap().unwrap();
+    }
+}

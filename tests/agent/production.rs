@@ -120,8 +120,50 @@ fn slow_statements_and_lock_waits_can_be_found_whatever_is_declared() {
             .unwrap()
             .stdout
     };
-    assert_eq!(as_shop("SHOW log_lock_waits"), b"on\n");
     as_shop("SELECT count(*) AS slow FROM generate_series(1, 3000000)");
     let said = ctl(node, &["activity"]).unwrap();
     assert!(said.contains("AS slow FROM generate_series"), "{said}");
+
+    let wait = |seconds: u32, value: &str| {
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                as_shop(&format!(
+                    "SELECT pg_advisory_xact_lock(7), pg_sleep({seconds})"
+                ))
+            });
+            wait_until("the lock is held", TIMEOUT, || {
+                as_shop("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
+                    == b"1\n"
+            });
+            as_shop(&format!("SELECT pg_advisory_xact_lock(7), '{value}'"));
+        });
+        let log = node.log();
+        let lines = log.lines().filter(|it| it.contains("still waiting for"));
+        Vec::from_iter(lines.map(str::to_owned))
+    };
+    let lines = wait(7, "hush");
+    assert!(!node.log().contains("hush"), "{}", node.log());
+    assert!(
+        matches!(&lines[..], [it] if it.contains("ExclusiveLock on advisory (") && it.contains("blocked by process")),
+        "{lines:?}"
+    );
+    let set = |name: &str, value: &str| {
+        ctl(
+            node,
+            &["edit-config", "--force", "-p", &format!("{name}={value}")],
+        )
+        .unwrap();
+        wait_until("the server has the value", TIMEOUT, || {
+            as_shop(&format!("SHOW {name}")).trim_ascii() == value.as_bytes()
+        });
+    };
+    set("deadlock_timeout", "1min");
+    assert_eq!(wait(3, "short"), lines);
+    set("deadlock_timeout", "100ms");
+    set("log_lock_waits", "on");
+    let lines = wait(3, "logged by the server");
+    assert!(
+        matches!(&lines[..], [_, it] if it.contains("LOG:")),
+        "{lines:?}"
+    );
 }

@@ -192,6 +192,7 @@ fn blocked_migration() -> Activity {
         state: "idle in transaction".to_owned(),
         transaction_seconds: Some(80.0),
         statement: "SELECT '<img src=x onerror=alert(1)>'".to_owned(),
+        ending: Some("SELECT pg_terminate_backend(71);".to_owned()),
         ..Backend::default()
     };
     let migration = Backend {

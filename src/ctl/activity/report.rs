@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 
-use howdah_postgres::inspection::activity::{Activity, Backend, PREPARED};
-use howdah_postgres::sql::quote_literal;
+use howdah_postgres::inspection::activity::{Activity, Backend};
+use howdah_postgres::inspection::lock_waits::PREPARED;
 use howdah_postgres::upkeep::pooler;
 use howdah_support::printable::in_log;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
@@ -35,8 +35,7 @@ type Row = Vec<String>;
 
 pub(super) fn render(shown: &Shown, width: usize) -> String {
     let activity = &shown.activity;
-    let is_unconfirmed = |it: &&Backend| it.wait_event.as_deref() == Some("SyncRep");
-    let unconfirmed = activity.sessions.iter().filter(is_unconfirmed);
+    let unconfirmed = activity.sessions.iter().filter(|it| it.awaits_standby());
     let longest = unconfirmed
         .filter_map(|it| it.transaction_seconds)
         .reduce(f64::max);
@@ -104,28 +103,53 @@ fn locks(activity: &Activity, member: &str, width: usize) -> Vec<String> {
     if tree.left_out > 0 {
         lines.push(format!("  and {} more, which -f json shows", tree.left_out));
     }
-    let endings = roots.iter().flat_map(|pid| match *pid {
-        PREPARED => Vec::from_iter(activity.prepared.iter().map(|it| {
-            format!(
-                "ROLLBACK PREPARED {};  -- in the database {}",
-                quote_literal(&it.name),
-                it.database
-            )
-        })),
-        pid => vec![format!("SELECT pg_terminate_backend({pid});")],
-    });
-    let endings = Vec::from_iter(
-        endings
-            .take(MAX_ROWS)
-            .map(|it| format!("  {}", in_log(&it))),
-    );
-    if !endings.is_empty() {
-        lines.push(format!(
-            "To end a blocker and roll its transaction back, run on {member}:"
-        ));
-    }
-    lines.extend(endings);
+    lines.extend(advice(activity, &roots, &member));
     lines
+}
+
+/// The member's statements that end the blockers at the `roots` of the trees, and why the others have none.
+fn advice(activity: &Activity, roots: &[i32], member: &str) -> Vec<String> {
+    let (mut endings, mut notes) = (Vec::new(), Vec::new());
+    let session = |pid: &i32| activity.sessions.iter().find(|it| it.pid == *pid);
+    for it in roots.iter().filter_map(session) {
+        let (pid, kind) = (it.pid, &it.application);
+        if let Some(ending) = &it.ending {
+            endings.push(ending.clone());
+        } else if it.awaits_standby() {
+            notes.push(format!("Process {pid} has committed, and keeps its locks until a standby confirms that. Ending it would not roll it back."));
+        } else if !it.is_client && kind == "startup" {
+            notes.push(format!("Process {pid} replays WAL, and holds the locks of transactions on the primary. Look for them in the leader's activity."));
+        } else if !it.is_client {
+            notes.push(format!(
+                "Process {pid} is no client, but the server's {kind}."
+            ));
+        }
+    }
+    if roots.contains(&PREPARED) {
+        let rollbacks = Vec::from_iter(activity.prepared.iter().filter_map(|it| {
+            Some(format!(
+                "{}  -- in the database {}",
+                it.ending.as_ref()?,
+                it.database
+            ))
+        }));
+        notes.push(match rollbacks.is_empty() {
+            true => "A prepared transaction blocks, but none is known that could be rolled back. See pg_locks and pg_prepared_xacts.",
+            false => "Ask a prepared transaction's coordinator first, because it may have committed the other parts.",
+        }.to_owned());
+        endings.extend(rollbacks);
+    }
+    let title = format!("To end a blocker and roll its transaction back, run on {member}:");
+    let title = (!endings.is_empty()).then_some(title);
+    let endings = endings
+        .iter()
+        .take(MAX_ROWS)
+        .map(|it| format!("  {}", in_log(it)));
+    let notes = notes
+        .iter()
+        .take(MAX_ROWS)
+        .map(|it| in_log(it).into_owned());
+    title.into_iter().chain(endings).chain(notes).collect()
 }
 
 /// Who blocks whom. A session with several blockers stands below the first.
@@ -382,6 +406,7 @@ mod tests {
                 mode: "ShareLock".to_owned(),
                 blocked_by: blocked_by.to_vec(),
             }),
+            ending: Some(format!("SELECT pg_terminate_backend({pid});")),
             ..Backend::default()
         }
     }
@@ -398,6 +423,7 @@ mod tests {
                 role: "app".to_owned(),
                 database: "shop".to_owned(),
                 seconds: 5.0,
+                ending: Some("ROLLBACK PREPARED 'it''s';".to_owned()),
             }],
             connection_limit: 97,
             role_limits: [("app".to_owned(), 2000)].into(),
@@ -454,6 +480,18 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
+    }
+
+    #[test]
+    fn a_blocker_for_which_the_member_gives_no_statement_gets_none() {
+        let mut blocker = serde_json::to_value(session(1, &[])).unwrap();
+        blocker.as_object_mut().unwrap().remove("ending");
+        let blocker = serde_json::from_value(blocker).unwrap();
+        let text = screen(vec![blocker, session(2, &[1])]);
+        assert!(
+            text.contains("\n  └ 2 ") && !text.contains("To end"),
+            "{text}"
+        );
     }
 
     #[test]

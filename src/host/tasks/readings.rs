@@ -3,6 +3,7 @@
 
 mod data_size;
 mod kept_session;
+mod lock_waits;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -51,6 +52,9 @@ pub(in crate::host) fn start(
         store,
         ..Reader::default()
     };
+    if config.production.is_some() {
+        lock_waits::start(context, reader.session.clone());
+    }
     let activity = reader.session.clone().serve_activity(context);
     context.start_worker(Task::READINGS, async move |it| {
         keep_reading(&mut reader, &api, it.clone()).await

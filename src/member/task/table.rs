@@ -86,6 +86,7 @@ impl Task {
     pub const LOCALES: Task          = task("locales",          Any,     &[],                      (2, 2),   IfLasting);
     pub const MEMBERSHIP: Task       = task("membership",       Any,     &[],                      (1, 10),  AtOnce);
     pub const SILENT_CLIENTS: Task   = task("silent_clients",   Any,     &[],                      (4, 4),   AtOnce);
+    pub const LOCK_WAITS: Task       = task("lock_waits",       Any,     &[Move],                  (20, 20), IfLasting);
 
     pub const BACKUPS: Task             = worker("backups");
     pub const BACKUP_DIRECTORY: Task    = worker("backup_directory");

@@ -1,19 +1,18 @@
 //! What the server's sessions do and whom they wait for, for `patronictl activity`. It changes nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use howdah_core::types::PgVersion;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
+use super::lock_waits;
 use super::statement_text::without_passwords;
-use super::usage::{CONNECTION_LIMIT_SQL, age_sql, awaited_locks_sql};
+use super::usage::{CONNECTION_LIMIT_SQL, age_sql};
 use crate::sql::{Session, SqlError, other_clients};
 use crate::upkeep::pooler::ROLE as POOLER_ROLE;
 
-/// The process number under which PostgreSQL names a prepared transaction as a blocker.
-pub const PREPARED: i32 = 0;
 /// How many statements and prepared transactions are listed.
 const MAX_LISTED: usize = 10;
 /// How much of a statement is read.
@@ -24,7 +23,7 @@ const MAX_STATEMENT_BYTES: usize = 1024;
 pub struct Activity {
     /// The clients' sessions, and the server's own processes that wait for a lock or hold one up.
     pub sessions: Vec<Backend>,
-    /// The oldest prepared transactions.
+    /// The prepared transactions that block a process, and the oldest others.
     pub prepared: Vec<PreparedTransaction>,
     /// The number of sessions at which ordinary users are refused.
     pub connection_limit: i64,
@@ -57,6 +56,17 @@ pub struct Backend {
     /// The running statement, or else the last one of an open transaction.
     pub statement: String,
     pub lock_wait: Option<LockWait>,
+    /// For a blocker, the statement that ends its session and rolls its transaction back, if one does.
+    #[serde(default)]
+    pub ending: Option<String>,
+}
+
+impl Backend {
+    /// Whether it has committed, and keeps its locks until a standby confirms that. Nothing rolls such a transaction back.
+    #[must_use]
+    pub fn awaits_standby(&self) -> bool {
+        self.wait_event.as_deref() == Some("SyncRep")
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -73,6 +83,9 @@ pub struct PreparedTransaction {
     pub role: String,
     pub database: String,
     pub seconds: f64,
+    /// For a proven blocker, the statement that rolls it back in its database.
+    #[serde(default)]
+    pub ending: Option<String>,
 }
 
 /// A row of `pg_stat_statements`.
@@ -99,18 +112,29 @@ fn text(row: &Row, column: usize) -> Result<String, SqlError> {
 /// Asks the server. The session must be a superuser's.
 pub async fn query(session: &Session) -> Result<Activity, SqlError> {
     let version = session.version().await?;
+    let waits = lock_waits::all(session, version).await?;
+    let prepared_blockers = lock_waits::prepared_blockers(session, &waits).await?;
+    // The sessions are read after the waits, so that a blocker that has committed meanwhile is seen as such.
     let mut sessions = sessions(session, version).await?;
-    let mut waits = lock_waits(session, version).await?;
-    let blockers = waits.values().flat_map(|it| it.blocked_by.iter().copied());
-    let blockers = std::collections::BTreeSet::from_iter(blockers);
+    let blockers = BTreeSet::from_iter(waits.iter().flat_map(|it| it.blocked_by.clone()));
+    let mut waits = BTreeMap::from_iter(waits.into_iter().map(|it| (it.pid, it)));
     sessions.retain_mut(|it| {
-        it.lock_wait = waits.remove(&it.pid);
-        it.is_client || it.lock_wait.is_some() || blockers.contains(&it.pid)
+        it.lock_wait = waits.remove(&it.pid).map(|wait| LockWait {
+            seconds: wait.seconds,
+            mode: wait.mode,
+            blocked_by: wait.blocked_by,
+        });
+        let blocks = blockers.contains(&it.pid);
+        // Ending one of the server's own processes fails, or stops work that the server begins again.
+        it.ending = (blocks && it.is_client && !it.awaits_standby())
+            .then(|| format!("SELECT pg_terminate_backend({});", it.pid));
+        it.is_client || it.lock_wait.is_some() || blocks
     });
+    let prepared = prepared(session, &prepared_blockers, &sessions).await?;
     let limit = format!("SELECT {CONNECTION_LIMIT_SQL}");
     let mut activity = Activity {
         sessions,
-        prepared: prepared(session).await?,
+        prepared,
         connection_limit: session.query_one(&limit, &[]).await?.try_get(0)?,
         role_limits: limits(session, "pg_authid", "rolname", "rolconnlimit").await?,
         database_limits: limits(session, "pg_database", "datname", "datconnlimit").await?,
@@ -136,7 +160,7 @@ async fn sessions(session: &Session, version: PgVersion) -> Result<Vec<Backend>,
         false => "application_name",
     };
     let wait_event = match version >= PgVersion(90_600) {
-        true => "CASE state WHEN 'active' THEN wait_event END",
+        true => "CASE WHEN state = 'active' OR wait_event = 'SyncRep' THEN wait_event END",
         false => "NULL::text",
     };
     let statement = format!(
@@ -165,65 +189,58 @@ async fn sessions(session: &Session, version: PgVersion) -> Result<Vec<Backend>,
             transaction_seconds: row.try_get(8)?,
             statement: without_passwords(&text(row, 9)?),
             lock_wait: None,
+            ending: None,
         })
     };
     let rows = session.query(&statement, &[]).await?;
     rows.iter().map(backend).collect()
 }
 
-/// The waits by process.
-///
-/// Whoever blocks a process also blocks those that want the same lock later. So only the first of them is asked about, because the cost of
-/// `pg_blocking_pids` grows with the square of a queue's length.
-async fn lock_waits(
+/// `blockers` are transaction IDs.
+async fn prepared(
     session: &Session,
-    version: PgVersion,
-) -> Result<BTreeMap<i32, LockWait>, SqlError> {
-    let blockers = match version >= PgVersion(90_600) {
-        true => "pg_blocking_pids((array_agg(pid ORDER BY since))[1])",
-        false => "'{}'::int4[]",
-    };
+    blockers: &[String],
+    sessions: &[Backend],
+) -> Result<Vec<PreparedTransaction>, SqlError> {
     let statement = format!(
-        "SELECT array_agg(pid), array_agg({}), mode, {blockers} FROM ({}) w GROUP BY object, mode",
-        age_sql("coalesce(since, now())"),
-        awaited_locks_sql(version)
-    );
-    let mut waits = BTreeMap::new();
-    for row in session.query(&statement, &[]).await? {
-        let (pids, ages): (Vec<i32>, Vec<f64>) = (row.try_get(0)?, row.try_get(1)?);
-        let mut blockers: Vec<i32> = row.try_get(3)?;
-        blockers.sort_unstable();
-        blockers.dedup();
-        for (pid, seconds) in pids.into_iter().zip(ages) {
-            let wait = LockWait {
-                seconds,
-                mode: row.try_get(2)?,
-                blocked_by: blockers.iter().copied().filter(|it| *it != pid).collect(),
-            };
-            waits.insert(pid, wait);
-        }
-    }
-    Ok(waits)
-}
-
-async fn prepared(session: &Session) -> Result<Vec<PreparedTransaction>, SqlError> {
-    let statement = format!(
-        "SELECT {}, {}, {}, {} FROM pg_prepared_xacts ORDER BY prepared LIMIT {MAX_LISTED}",
+        "SELECT {}, {}, {}, {}, transaction::text = ANY ($1) FROM pg_prepared_xacts ORDER BY 5 DESC, prepared LIMIT {MAX_LISTED}",
         bytes_sql("gid"),
         bytes_sql("owner"),
         bytes_sql("database"),
         age_sql("prepared")
     );
     let transaction = |row: &Row| {
+        let database = text(row, 2)?;
+        // While its `PREPARE TRANSACTION` or `COMMIT PREPARED` waits for a standby, a transaction is listed but cannot be rolled back.
+        let may_be_busy = sessions.iter().any(|it| {
+            it.awaits_standby()
+                && it.database == database
+                && it.statement.to_ascii_lowercase().contains("prepare")
+        });
+        let (name, blocks) = (row.try_get(0)?, row.try_get(4)?);
         Ok(PreparedTransaction {
             name: text(row, 0)?,
             role: text(row, 1)?,
-            database: text(row, 2)?,
+            database,
             seconds: row.try_get(3)?,
+            ending: (blocks && !may_be_busy)
+                .then(|| format!("ROLLBACK PREPARED {};", literal(name))),
         })
     };
-    let rows = session.query(&statement, &[]).await?;
+    let rows = session.query(&statement, &[&blockers]).await?;
     rows.iter().map(transaction).collect()
+}
+
+/// A string constant in printable ASCII for exactly these bytes, so that neither a terminal nor an encoding changes what it names.
+fn literal(bytes: &[u8]) -> String {
+    let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && *byte != b'\\';
+    let text = String::from_iter(bytes.iter().map(|byte| match byte {
+        b'\'' => "''".to_owned(),
+        _ if is_plain(byte) => char::from(*byte).to_string(),
+        _ => format!(r"\x{byte:02x}"),
+    }));
+    let prefix = if bytes.iter().all(is_plain) { "" } else { "E" };
+    format!("{prefix}'{text}'")
 }
 
 async fn limits(

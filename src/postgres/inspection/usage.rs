@@ -8,6 +8,7 @@ use std::time::UNIX_EPOCH;
 
 use howdah_core::types::{PgVersion, WallTime};
 
+use super::lock_waits::awaited_locks_sql;
 use crate::sql::{Session, SqlError, other_clients};
 use crate::wal;
 
@@ -130,27 +131,6 @@ pub async fn query(session: &Session, data_dir: &Path) -> Result<Usage, SqlError
         authorities: file(row.try_get(7)?),
         slots: slots(session, version).await?,
     })
-}
-
-/// A query for the locks that are waited for, with the columns `pid`, `mode`, `object` and `since`.
-///
-/// Reading `pg_locks` briefly stops every process that takes a lock, so it is read only if somebody waits.
-pub(super) fn awaited_locks_sql(version: PgVersion) -> String {
-    let waits = match version >= PgVersion(90_600) {
-        true => "wait_event_type = 'Lock'",
-        false => "waiting",
-    };
-    // Before 14, a wait is taken to be as old as its statement.
-    let since = match version.at_least(14) {
-        true => "coalesce(l.waitstart, now())",
-        false => "a.query_start",
-    };
-    format!(
-        "SELECT pid, l.mode, {since} AS since,
-                ROW(l.locktype, l.database, l.relation, l.page, l.tuple, l.virtualxid, l.transactionid, l.classid, l.objid, l.objsubid)::text AS object
-         FROM pg_locks l JOIN pg_stat_activity a USING (pid)
-         WHERE NOT l.granted AND EXISTS (SELECT FROM pg_stat_activity WHERE {waits})"
-    )
 }
 
 /// An expression for the seconds that have passed since `time`.

@@ -1,4 +1,4 @@
-//! The one session in which the readings are taken and `patronictl activity` is answered.
+//! The one session in which the readings are taken, lock waits are looked for and `patronictl activity` is answered.
 //!
 //! It stays open, because it is needed most when the server has no connection left.
 

@@ -1,6 +1,5 @@
 //! The pooler with its default settings, which is session mode.
 
-use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
@@ -122,7 +121,7 @@ fn a_query_can_be_cancelled_while_other_clients_wait() {
             assert_eq!(ended.unwrap_err().code().unwrap().code(), "57014");
         });
     };
-    let _others: Vec<_> = (0..90).map(|_| runtime.spawn(session(ports[0]))).collect();
+    let others: Vec<_> = (0..90).map(|_| runtime.spawn(session(ports[0]))).collect();
     let count = || {
         node.query("SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'")
             .parse::<u32>()
@@ -132,10 +131,17 @@ fn a_query_can_be_cancelled_while_other_clients_wait() {
     cancel(first);
 
     // Clients of another port leave the pooler less than it has already.
-    let _direct = [(); 7].map(|()| runtime.block_on(session(node.port)));
+    let direct = [(); 7].map(|()| runtime.block_on(session(node.port)));
     let (_, file) = find(node).unwrap();
+    let show = |what: &str| {
+        let (place, port) = (file.parent().unwrap().display(), ports[0]);
+        let address = format!("host={place} port={port} user=pgbouncer");
+        let mut psql = Command::new(format!("{PROGRAMS}/psql"));
+        psql.args(["-XAxw", &address, "-c", &format!("SHOW {what}")]);
+        String::from_utf8(as_database_user(&mut psql).output().unwrap().stdout).unwrap()
+    };
     wait_until("the pool is made smaller", TIMEOUT, || {
-        fs::read_to_string(&file).is_ok_and(|it| it.contains("default_pool_size = 1\n"))
+        show("CONFIG").contains("key|default_pool_size\nvalue|1\n")
     });
     let before = count();
     cancel(second);
@@ -146,16 +152,17 @@ fn a_query_can_be_cancelled_while_other_clients_wait() {
     node.await_log("RECONNECT 'postgres'");
     let _late = runtime.spawn(session(ports[0]));
     wait_until("the login has begun", TIMEOUT, || {
-        let mut psql = Command::new(format!("{PROGRAMS}/psql"));
-        let address = format!(
-            "host={} port={} user=pgbouncer",
-            file.parent().unwrap().display(),
-            ports[0]
-        );
-        let pools = as_database_user(psql.args(["-XAxw", &address, "-c", "SHOW POOLS"])).output();
-        String::from_utf8_lossy(&pools.unwrap().stdout).contains("sv_login|1")
+        show("POOLS").contains("sv_login|1")
     });
     cancel(third);
+
+    drop(direct);
+    others.iter().for_each(JoinHandle::abort);
+    drop(others);
+    wait_until("the pool has its settings back", TIMEOUT, || {
+        show("CONFIG").contains("key|server_lifetime\nvalue|3600\n")
+    });
+    assert!(!node.log().contains("re-reading config"), "{}", node.log());
 }
 
 #[test]

@@ -71,6 +71,18 @@ impl Console {
         Ok(rows.collect())
     }
 
+    /// Sets each parameter to a number, or to PgBouncer's default.
+    pub(super) async fn set(&mut self, parameters: &[(&str, Option<&str>)]) -> anyhow::Result<()> {
+        let rows = self.run("SHOW CONFIG").await?;
+        for &(name, value) in parameters {
+            let row = rows.iter().find(|it| text(it, "key") == Some(name));
+            let value = value.or_else(|| text(row?, "default"));
+            let value = value.with_context(|| format!("PgBouncer has no default for {name}"))?;
+            self.run(&format!("SET {name} = {value}")).await?;
+        }
+        Ok(())
+    }
+
     /// The figures of all pools, except for the limit. Howdah's own sessions do not count as active clients.
     pub(super) async fn counters(&mut self) -> anyhow::Result<PoolerCounters> {
         let mut all = PoolerCounters {

@@ -199,10 +199,20 @@ impl Instance {
         self.process.signal(signal).map(drop)
     }
 
-    /// Applies settings that [`Instance::try_out`] has accepted.
-    pub(super) fn reload(&self, settings: &PgBouncerSettings) -> anyhow::Result<()> {
+    /// Applies settings that [`Instance::try_out`] has accepted. Without the settings from `before`, PgBouncer rereads its files in any case.
+    pub(super) async fn apply(
+        &self,
+        settings: &PgBouncerSettings,
+        before: Option<&PgBouncerSettings>,
+    ) -> anyhow::Result<()> {
         self.home.write(settings, self.server)?;
         self.limits.replace(settings.limits());
+        // A reload can crash PgBouncer 1.24 while clients log in, and a crowd of new clients is what makes the pools shrink.
+        if let Some(changes) = before.and_then(|it| settings.load_changes(it))
+            && self.console().set(&changes).await.is_ok()
+        {
+            return Ok(());
+        }
         Ok(self.signal(Signal::HUP)?)
     }
 

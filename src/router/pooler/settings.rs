@@ -82,6 +82,13 @@ const RESTART_ONLY_PARAMETERS: [&str; 14] = [
     "user",
 ];
 
+/// Settings that follow the use of the server's connections.
+const LOAD_PARAMETERS: [&str; 3] = [
+    "default_pool_size",
+    "server_idle_timeout",
+    "server_lifetime",
+];
+
 /// The settings with which PgBouncer is to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PgBouncerSettings {
@@ -264,6 +271,24 @@ impl PgBouncerSettings {
         (RESTART_ONLY_PARAMETERS.iter()).any(|name| self.all.get(*name) != before.all.get(*name))
     }
 
+    /// The changes since `before`, unless one is not due to the load. A parameter without a value goes back to PgBouncer's default.
+    pub(super) fn load_changes(
+        &self,
+        before: &PgBouncerSettings,
+    ) -> Option<Vec<(&str, Option<&str>)>> {
+        let rest = |settings: &PgBouncerSettings| {
+            let mut rest = settings.clone();
+            rest.all
+                .retain(|name, _| !LOAD_PARAMETERS.contains(&name.as_str()));
+            rest
+        };
+        let changed = LOAD_PARAMETERS
+            .into_iter()
+            .filter(|name| self.all.get(*name) != before.all.get(*name));
+        let changes = changed.map(|name| (name, self.all.get(name).map(String::as_str)));
+        (rest(self) == rest(before)).then(|| changes.collect())
+    }
+
     /// The password with which PgBouncer logs in to look up users.
     pub(super) fn password(&self) -> &Secret {
         &self.password
@@ -419,6 +444,17 @@ mod tests {
         let none =
             PgBouncerSettings::new(&pooler, "postgres", Duration::ZERO, Secret::new(""), &trial);
         assert_eq!(none, None);
+    }
+
+    #[test]
+    fn only_a_change_that_follows_the_load_needs_no_reload() {
+        let mut pooler = pooler();
+        let before = settings(&pooler);
+        pooler.size = 8;
+        let changes = vec![("default_pool_size", Some("8"))];
+        assert_eq!(settings(&pooler).load_changes(&before), Some(changes));
+        pooler.max_connections += 1;
+        assert_eq!(settings(&pooler).load_changes(&before), None);
     }
 
     #[test]

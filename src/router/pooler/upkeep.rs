@@ -346,7 +346,9 @@ impl Upkeep {
                 }
                 let needs_restart = wanted.need_restart(&settings);
                 if !needs_restart && (is_requested || wanted != settings) {
-                    instance.reload(&wanted)?;
+                    instance
+                        .apply(&wanted, (!is_requested).then_some(&settings))
+                        .await?;
                     self.publish(&wanted);
                     passwords.in_use = wanted.password().clone();
                     settings = wanted;

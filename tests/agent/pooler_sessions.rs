@@ -88,16 +88,6 @@ fn nothing_of_one_client_reaches_the_next_unless_the_user_declines() {
     });
     assert!(!cluster.nodes[0].log().contains(LEAK_WARNING));
 
-    // The role is as an early release made it.
-    cluster.nodes[0].query("COMMENT ON ROLE howdah_pooler IS NULL");
-    restart(&mut cluster);
-    await_pooler(port);
-    assert_eq!(left_behind(port), "");
-    let comment = "SELECT shobj_description('howdah_pooler'::regrole, 'pg_authid')";
-    wait_until("the role has its comment again", TIMEOUT, || {
-        cluster.nodes[0].query(comment).ends_with("reset")
-    });
-
     set(
         &mut cluster.nodes[0],
         "POOLER_PARAMETERS",

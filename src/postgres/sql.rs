@@ -35,8 +35,8 @@ use crate::{Credentials, LocalHost, Settings};
 use closing::{Driver, Presence};
 
 pub use self::error::SqlError;
-pub(crate) use self::session::other_clients;
 pub use self::session::{Session, SystemIdentity};
+pub(crate) use self::session::{age_sql, other_clients};
 pub use closing::Stopping;
 pub use postgres_protocol::escape::{
     escape_identifier as quote_identifier, escape_literal as quote_literal,

@@ -9,8 +9,8 @@ use tokio_postgres::Row;
 
 use super::lock_waits;
 use super::statement_text::without_passwords;
-use super::usage::{CONNECTION_LIMIT_SQL, age_sql};
-use crate::sql::{Session, SqlError, other_clients};
+use super::usage::CONNECTION_LIMIT_SQL;
+use crate::sql::{Session, SqlError, age_sql, other_clients};
 use crate::upkeep::pooler::ROLE as POOLER_ROLE;
 
 /// How many statements and prepared transactions are listed.

@@ -5,8 +5,7 @@ use std::fmt;
 
 use howdah_core::types::PgVersion;
 
-use super::usage::age_sql;
-use crate::sql::{Session, SqlError};
+use crate::sql::{Session, SqlError, age_sql};
 
 /// The process number under which PostgreSQL names a prepared transaction as a blocker.
 pub const PREPARED: i32 = 0;

@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 use howdah_core::types::{PgVersion, WallTime};
 
 use super::lock_waits::awaited_locks_sql;
-use crate::sql::{Session, SqlError, other_clients};
+use crate::sql::{Session, SqlError, age_sql, other_clients};
 use crate::wal;
 
 /// The number of sessions at which ordinary users are refused.
@@ -131,11 +131,6 @@ pub async fn query(session: &Session, data_dir: &Path) -> Result<Usage, SqlError
         authorities: file(row.try_get(7)?),
         slots: slots(session, version).await?,
     })
-}
-
-/// An expression for the seconds that have passed since `time`.
-pub(super) fn age_sql(time: &str) -> String {
-    format!("abs(extract(epoch FROM clock_timestamp() - {time}))::float8")
 }
 
 async fn slots(session: &Session, version: PgVersion) -> Result<Vec<Slot>, SqlError> {

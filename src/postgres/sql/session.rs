@@ -265,3 +265,8 @@ pub(crate) fn other_clients(version: PgVersion) -> String {
     };
     format!("{kind} AND pid <> pg_catalog.pg_backend_pid()")
 }
+
+/// An expression for the seconds that have passed since `time`.
+pub(crate) fn age_sql(time: &str) -> String {
+    format!("abs(extract(epoch FROM clock_timestamp() - {time}))::float8")
+}

@@ -1,7 +1,7 @@
 //! `/config`: the dynamic configuration (spec/rest-api.md §10). Written through the store, then the loop is woken.
 //!
-//! Unlike in Patroni, `POST` only checks which values PostgreSQL would reject. The response to a change lists such values in `Warning` headers,
-//! as Kubernetes' API does.
+//! Unlike in Patroni, a change to a value that PostgreSQL rejects is refused, and `POST` only checks a document. The response to a change names unknown
+//! settings in `Warning` headers, as Kubernetes' API does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,9 @@ use super::{Api, BodyRequirement, error_page, read_object};
 
 /// The timeout for checking a configuration against PostgreSQL.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Clients refuse a response with too many headers.
+const MAX_WARNINGS: usize = 20;
 
 pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
     let cached = api
@@ -76,6 +79,7 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     let before = data.clone();
     let changes = value::patch(&mut data, &patch);
     moving::check_change(&before, &data).map_err(|why| error_page(409, "Conflict", why))?;
+    let warnings = admit(&api, &before, &data).await?;
     if changes || !is_stored {
         let written = api
             .store()?
@@ -93,7 +97,7 @@ pub(super) async fn patch(State(api): State<Arc<Api>>, request: Request) -> Answ
     } else {
         wake(&api);
     }
-    Ok(with_warnings(&api, &before, &data).await)
+    Ok(with_warnings(&api, &data, &warnings))
 }
 
 /// Returns the store's own error message for a failed write of the configuration, if there is one.
@@ -124,6 +128,7 @@ pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer
     let unchanged = before
         .as_ref()
         .is_some_and(|before| is_stored && value::same_map(before, &data));
+    let warnings = admit(&api, &before.unwrap_or_default(), &data).await?;
     if !unchanged {
         let written = api
             .store()?
@@ -138,24 +143,24 @@ pub(super) async fn put(State(api): State<Arc<Api>>, request: Request) -> Answer
             return Err(error_page(502, "Bad Gateway", &why));
         }
     }
-    Ok(with_warnings(&api, &before.unwrap_or_default(), &data).await)
+    Ok(with_warnings(&api, &data, &warnings))
 }
 
 /// `POST /config`: reports which values of a configuration PostgreSQL would reject, without writing it.
 pub(super) async fn check(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let data = read_unmasked(request).await?;
     match objections(&api, &data).await {
-        Some(refused) => Ok(api.json(&ConfigCheck { refused })),
+        Some(found) => Ok(api.json(&found)),
         None => Err(error_page(
             503,
             "Service Unavailable",
-            "Validating the settings with PostgreSQL timed out",
+            "PostgreSQL could not check the settings in time; see this member's log, and try again",
         )),
     }
 }
 
-/// Returns a line for each value that the local PostgreSQL rejects, or `None` if the check could not be made in time.
-async fn objections(api: &Api, data: &Map<String, Value>) -> Option<Vec<String>> {
+/// Returns what the local PostgreSQL finds in a document, or `None` if the check could not be made in time.
+async fn objections(api: &Api, data: &Map<String, Value>) -> Option<ConfigCheck> {
     let (reply, answer) = oneshot::channel();
     let document = data.clone();
     let command = Command::CheckSettings { document, reply };
@@ -163,23 +168,33 @@ async fn objections(api: &Api, data: &Map<String, Value>) -> Option<Vec<String>>
     tokio::time::timeout(CONFIG_CHECK_TIMEOUT, answer)
         .await
         .ok()?
-        .ok()
+        .ok()?
 }
 
-/// Responds with the configuration as written, and a warning for each value that PostgreSQL rejects.
-async fn with_warnings(
+/// Refuses a change that passes a limit or has a value that PostgreSQL rejects. Otherwise returns the warnings about it.
+async fn admit(
     api: &Api,
     before: &Map<String, Value>,
     data: &Map<String, Value>,
-) -> Response<Body> {
+) -> Result<Vec<String>, Response<Body>> {
+    let refuse = |why| super::bad_request(&format!("Nothing was changed: {why}"));
+    if let Some(why) = howdah_config::dynamic::passed_limit(before, data) {
+        return Err(refuse(why));
+    }
+    // A member in trouble must stay open to the change that repairs it. Each member checks the values again before it uses them.
+    let Some(found) = ConfigCheck::of_change(before, data, |it| objections(api, it)).await else {
+        return Ok(vec![
+            "PostgreSQL could not check the settings in time; the members log those that it rejects".to_owned(),
+        ]);
+    };
+    found.refusal().map(refuse).map_or(Ok(found.warnings), Err)
+}
+
+/// Responds with the configuration as written.
+fn with_warnings(api: &Api, data: &Map<String, Value>, warnings: &[String]) -> Response<Body> {
     let mut response = api.json(data);
-    let is_about_postgresql = ["postgresql", "standby_cluster"]
-        .iter()
-        .any(|section| before.get(*section) != data.get(*section));
-    if is_about_postgresql {
-        for line in objections(api, data).await.unwrap_or_default() {
-            add_warning(&mut response, &format!("PostgreSQL rejects {line}"));
-        }
+    for line in warnings.iter().take(MAX_WARNINGS) {
+        add_warning(&mut response, line);
     }
     response
 }

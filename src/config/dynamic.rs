@@ -67,6 +67,32 @@ pub(crate) const PERMANENT_SLOT_KEYS: [&str; 3] =
 /// The loop compares all parameters in each turn, and ten times as many would delay its heartbeats. PostgreSQL has about 400.
 const MAX_PARAMETERS: usize = 5000;
 
+/// Why a change must not be stored, if it takes the document past a limit. One that is past it already may change, or it could not be repaired.
+#[must_use]
+pub fn passed_limit(before: &Map<String, Value>, after: &Map<String, Value>) -> Option<String> {
+    let is_too_large = |document| {
+        howdah_core::cluster::wire::config_text(document).len() > crate::yaml::MAX_TEXT_BYTES
+    };
+    if is_too_large(after) && !is_too_large(before) {
+        return Some(format!(
+            "the configuration would be larger than {} KiB, which edit-config could not read again",
+            crate::yaml::MAX_TEXT_BYTES >> 10
+        ));
+    }
+    let has_too_many = |document: &Map<String, Value>, key: &str| {
+        let all = document
+            .get("postgresql")
+            .and_then(|it| it.get(key)?.as_object());
+        all.is_some_and(|all| all.len() > MAX_PARAMETERS)
+    };
+    let key = PARAMETER_KEYS
+        .iter()
+        .find(|key| has_too_many(after, key) && !has_too_many(before, key))?;
+    Some(format!(
+        "postgresql.{key} would have more than {MAX_PARAMETERS} entries, which the members do not accept"
+    ))
+}
+
 /// Why a document is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the dynamic configuration is not accepted, the previous one stays in force: {0}")]

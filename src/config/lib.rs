@@ -22,7 +22,7 @@ mod layers;
 pub mod limits;
 pub mod masking;
 pub mod name_at_source;
-mod names;
+pub mod names;
 mod official;
 mod other_images;
 pub mod pooler;

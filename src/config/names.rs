@@ -3,6 +3,8 @@
 //! Comparing letters alone misleads: `PATRONI_ETCD_SERVERS` is as close to a name of another section as to one of its own. No suggestion is better
 //! than a wrong one.
 
+use std::collections::BTreeSet;
+
 /// The single closest known name that has the words of `name`. They may be reordered, split differently, abbreviated or mistyped.
 pub(super) fn closest_match<'a>(
     name: &str,
@@ -19,6 +21,18 @@ pub(super) fn closest_match<'a>(
         [(least, nearest), (next, _), ..] if least < next => Some(nearest),
         _ => None,
     }
+}
+
+/// The PostgreSQL setting that `name` was probably meant to be. These names have no sections, so their letters may decide where their words do not.
+#[must_use]
+pub fn nearest_parameter<'a>(name: &str, known: &'a BTreeSet<String>) -> Option<&'a str> {
+    let (name, known) = (name.to_ascii_lowercase(), known.iter().map(String::as_str));
+    closest_match(&name, known.clone()).or_else(|| {
+        let most = name.len() / 3;
+        let near = known.filter(|it| it.len().abs_diff(name.len()) <= most);
+        let (edits, nearest) = near.map(|it| (strsim::osa_distance(&name, it), it)).min()?;
+        (edits <= most).then_some(nearest)
+    })
 }
 
 /// Whether two words may be the same apart from a typo or an abbreviation.
@@ -77,6 +91,13 @@ fn typo_distance(left: &str, right: &str) -> Option<usize> {
 mod tests {
     use super::*;
     use crate::variables;
+
+    #[test]
+    fn a_parameter_is_suggested_only_if_it_is_near() {
+        let known = ["work_mem", "timezone", "jit"].map(str::to_owned).into();
+        let nearest = ["work_mme", "Time_Zone", "colour"].map(|it| nearest_parameter(it, &known));
+        assert_eq!(nearest, [Some("work_mem"), Some("timezone"), None]);
+    }
 
     /// The cases are variable names that users have actually written.
     #[test]

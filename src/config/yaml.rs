@@ -13,7 +13,7 @@ pub const MAX_DEPTH: usize = 100;
 const MAX_NODES: usize = 200_000;
 const MAX_BYTES: usize = super::text::MAX_BYTES;
 /// The parser holds all tokens of a bracket before it reports the first one, which takes up to 260 times the size of the text.
-const MAX_TEXT_BYTES: usize = 512 << 10;
+pub(crate) const MAX_TEXT_BYTES: usize = 512 << 10;
 
 /// It does not name the tag, which may be a password without quotes.
 const UNKNOWN_TAG: &str = "this tag is not supported; put a text that begins with ! in quotes";

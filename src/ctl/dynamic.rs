@@ -115,7 +115,7 @@ pub(super) async fn patch_config(
 /// Fetches the configuration in force from the first member that has it, starting with the leader. It is used when the store has lost its copy.
 pub(super) async fn in_force(peers: &Members, cluster: &Cluster) -> Option<Map<String, Value>> {
     for member in leader_first(cluster) {
-        if let Some(Value::Object(data)) = query_config(peers, member, Method::GET, None).await {
+        if let Some(Value::Object(data)) = query_config(peers, member).await {
             match why_masked(member, &data) {
                 Some(why) => tracing::warn!("the store has no configuration, and {why}"),
                 None => return Some(data),
@@ -135,14 +135,17 @@ pub(super) fn why_masked(member: &Member, data: &Map<String, Value>) -> Option<S
     })
 }
 
-/// Asks a member to return or check a configuration. Returns `None` unless it does.
-async fn query_config<D: serde::de::DeserializeOwned>(
-    peers: &Members,
-    member: &Member,
-    method: Method,
-    body: Option<&Value>,
-) -> Option<D> {
-    let answer = call(peers, member, method, "config", body, CONFIG_QUERY_TIMEOUT).await;
+/// Asks a member for its configuration. Returns `None` unless it gives it.
+async fn query_config(peers: &Members, member: &Member) -> Option<Value> {
+    let answer = call(
+        peers,
+        member,
+        Method::GET,
+        "config",
+        None,
+        CONFIG_QUERY_TIMEOUT,
+    )
+    .await;
     serde_json::from_str(&answer.ok().filter(|it| it.status == 200)?.body).ok()
 }
 
@@ -162,24 +165,44 @@ async fn patch_member(
     .await
 }
 
-/// Returns a line for each value that PostgreSQL would reject. The first member that can check this is used, starting with the leader.
-async fn refused_by_postgresql(
+/// Returns what PostgreSQL finds in a change, or `None` if no member can check it. The first member that can is used, starting with the leader.
+async fn checked_by_postgresql(
     target: &Target,
     cluster: &Cluster,
-    data: &Map<String, Value>,
-) -> Vec<String> {
-    let Ok(peers) = target.peers(cluster.system_ids()) else {
-        return Vec::new();
-    };
-    let body = Value::Object(data.clone());
-    for member in leader_first(cluster) {
-        if let Some(ConfigCheck { refused }) =
-            query_config(&peers, member, Method::POST, Some(&body)).await
-        {
-            return refused;
+    before: &Map<String, Value>,
+    after: &Map<String, Value>,
+) -> Option<ConfigCheck> {
+    let check = |data: &Map<String, Value>| {
+        let body = Value::Object(data.clone());
+        async move {
+            let peers = target.peers(cluster.system_ids()).ok()?;
+            let mut unchecked = None;
+            for member in leader_first(cluster) {
+                let asking = call(
+                    &peers,
+                    member,
+                    Method::POST,
+                    "config",
+                    Some(&body),
+                    CONFIG_QUERY_TIMEOUT,
+                );
+                match asking.await {
+                    Ok(answer) if answer.status == 200 => {
+                        return serde_json::from_str(&answer.body).ok();
+                    }
+                    // Patroni has no such check, which is no reason for a warning.
+                    Ok(answer) if answer.status == 501 => unchecked = Some(ConfigCheck::default()),
+                    _ => {}
+                }
+            }
+            unchecked
         }
-    }
-    Vec::new()
+    };
+    // The time is enough to pass over one member that does not answer, for both documents.
+    let asking = ConfigCheck::of_change(before, after, check);
+    tokio::time::timeout(3 * CONFIG_QUERY_TIMEOUT, asking)
+        .await
+        .ok()?
 }
 
 impl Session<'_> {
@@ -298,6 +321,9 @@ impl Session<'_> {
                 "the members could not use this configuration: {why}; nothing was changed"
             ));
         }
+        if let Some(why) = howdah_config::dynamic::passed_limit(&current.data, &data) {
+            return error(format!("{why}; nothing was changed"));
+        }
         if !arguments.quiet {
             let diff = unified_diff(&before, &yaml::document(&data.clone().into()));
             let diff = on_terminal(&diff).into_owned();
@@ -318,15 +344,19 @@ impl Session<'_> {
         for line in howdah_config::side_effects::of_change(&local, &current.data, &data) {
             self.screen.complain(&format!("Warning: {line}"));
         }
-        if current.data.get("postgresql") != data.get("postgresql") {
-            let asking = refused_by_postgresql(&target, &members, &data);
-            let refused = tokio::time::timeout(CONFIG_QUERY_TIMEOUT, asking).await;
-            // A timeout is harmless, because the members log the same warnings when they get the configuration.
-            for line in refused.unwrap_or_default() {
-                self.screen.complain(&format!(
-                    "Warning: PostgreSQL rejects {line}; it would be treated as not set"
-                ));
+        match checked_by_postgresql(&target, &members, &current.data, &data).await {
+            Some(found) => {
+                for line in &found.warnings {
+                    self.screen.complain(&format!("Warning: {line}"));
+                }
+                if let Some(why) = found.refusal() {
+                    return error(format!("{why}; nothing was changed"));
+                }
             }
+            // The change may be the one that lets the members start. Each checks the values before it uses them.
+            None => self.screen.complain(
+                "Warning: no member could check the settings with PostgreSQL; the members log those that it rejects",
+            ),
         }
         if !arguments.force {
             if from_stdin {

@@ -579,6 +579,7 @@ const WILLING: &[(&str, u16, &str)] = &[
     ),
     ("DELETE /switchover", 200, "scheduled switchover deleted"),
     ("PATCH /config", 200, "{}"),
+    ("POST /config", 200, "{}"),
     (
         "GET /patroni",
         200,
@@ -886,7 +887,7 @@ async fn options_are_taken_as_patronis_command_line_takes_them() {
     // Options that may be repeated accumulate.
     let line = "edit-config -s ttl=40 -s loop_wait=5 -p work_mem=8MB -p max_connections=50 --force --force";
     let ran = run_with(&store, line, "").await;
-    assert_eq!((ran.code, ran.err.as_str()), (0, ""));
+    assert_eq!(ran.code, 0, "{}", ran.err);
     let (_, value, _) = store.written.lock().unwrap().pop().unwrap();
     let want = r#"{"ttl":40,"loop_wait":5,"postgresql":{"parameters":{"work_mem":"8MB","max_connections":50}}}"#;
     assert_eq!(value, want);

@@ -74,7 +74,9 @@ pub(super) struct Instance {
     /// The plan that the files and a running server reflect, or `None` if that is unknown, as for a server that was found running.
     applied: Option<Arc<Plan>>,
     /// The configured settings that the `postgres` program checked last.
-    pub(super) validated: Option<Parameters>,
+    validated: Option<validate::Sections>,
+    /// The values that were in force after that check.
+    accepted: Parameters,
     reload_wanted: bool,
     /// The server may still keep clients from writing, whatever the plan says.
     pub(super) is_closed: bool,
@@ -145,6 +147,7 @@ impl Instance {
             plan: Arc::new(plan),
             applied: None,
             validated: None,
+            accepted: Parameters::new(),
             reload_wanted: false,
             apply_error: None,
             pending_restart_refresh_at: None,
@@ -183,6 +186,7 @@ impl Instance {
     /// Records the version of the new binaries and the settings that they know, after the plan has switched to them.
     pub(super) fn set_binaries(&mut self, version: PgVersion, known: Option<BTreeSet<String>>) {
         self.binaries = version;
+        self.validated = None;
         Arc::make_mut(&mut self.plan).known_names = known.map(Arc::new);
     }
 

@@ -90,7 +90,9 @@ pub(super) fn core_settings(
         reset_margin: Duration::ZERO,
         synchronous_commit: (effective.parameters.get("synchronous_commit")).is_none_or(|level| {
             let level = level.to_lowercase();
-            level != "local" && howdah_config::value::parse_bool(&level.into()) != Some(false)
+            // A mistyped level leaves an earlier one in force, which may not wait.
+            matches!(level.as_str(), "remote_write" | "remote_apply")
+                || howdah_config::value::parse_bool(&level.into()) == Some(true)
         }),
     }
 }
@@ -325,7 +327,7 @@ impl Host {
             ),
             bootstrap: self.loaded.config.bootstrap.clone(),
             known_names: self.instance.plan().known_names.clone(),
-            refused: Arc::clone(&self.instance.plan().refused),
+            verdicts: Arc::clone(&self.instance.plan().verdicts),
             synchronous: self.dynamic.synchronous_mode != SynchronousMode::Off,
             standby_names: self.instance.plan().standby_names.clone(),
             is_paused: self.dynamic.pause,

@@ -462,7 +462,7 @@ async fn open_instance(
         name_at_source: howdah_config::name_at_source::of(config, &dynamic.document, &config.name),
         bootstrap: config.bootstrap.clone(),
         known_names: None,
-        refused: Arc::default(),
+        verdicts: Arc::default(),
         synchronous: dynamic.synchronous_mode != SynchronousMode::Off,
         is_paused: dynamic.pause,
         waits_for_standbys: false,

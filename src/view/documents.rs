@@ -190,9 +190,41 @@ pub struct UpgradeCheck {
 
 /// `POST /config`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ConfigCheck {
     /// A line for each value that PostgreSQL would reject.
     pub refused: Vec<String>,
+    /// A line for each name that PostgreSQL does not know, and for each value that Howdah would replace.
+    pub warnings: Vec<String>,
+}
+
+impl ConfigCheck {
+    /// The findings that a change adds. What is stored already must not hold up other changes. `check` judges one document, or gives `None` if it
+    /// cannot.
+    pub async fn of_change<'a, F: Future<Output = Option<ConfigCheck>>>(
+        before: &'a serde_json::Map<String, serde_json::Value>,
+        after: &'a serde_json::Map<String, serde_json::Value>,
+        check: impl Fn(&'a serde_json::Map<String, serde_json::Value>) -> F,
+    ) -> Option<ConfigCheck> {
+        let is_same = |section| before.get(section) == after.get(section);
+        if is_same("postgresql") && is_same("standby_cluster") {
+            return Some(ConfigCheck::default());
+        }
+        let mut found = check(after).await?;
+        if found != ConfigCheck::default() {
+            let old = check(before).await?;
+            found.refused.retain(|it| !old.refused.contains(it));
+            found.warnings.retain(|it| !old.warnings.contains(it));
+        }
+        Some(found)
+    }
+
+    /// Why the change is refused, if it is.
+    #[must_use]
+    pub fn refusal(&self) -> Option<String> {
+        (!self.refused.is_empty())
+            .then(|| format!("PostgreSQL rejects {}", self.refused.join("; ")))
+    }
 }
 
 /// `POST /apply`.

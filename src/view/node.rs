@@ -609,8 +609,8 @@ pub enum Command {
     /// Check which values of this dynamic configuration the local PostgreSQL would reject.
     CheckSettings {
         document: Map<String, Value>,
-        /// Receives one line for each setting that PostgreSQL would reject.
-        reply: oneshot::Sender<Vec<String>>,
+        /// Receives `None` if the `postgres` program could not be asked.
+        reply: oneshot::Sender<Option<crate::documents::ConfigCheck>>,
     },
     /// Report what `patronictl check` judges.
     Facts {

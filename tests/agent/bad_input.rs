@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use howdah_support::clock;
 use rustix::process::{Signal, kill_process};
+use serde_json::json;
 
 use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, short_lease, wait_until};
 use crate::etcd::Etcd;
+use crate::restore::ctl;
 
 /// How often `text` occurs in `log`.
 fn count(log: &str, text: &str) -> usize {
@@ -241,8 +243,11 @@ fn a_setting_that_postgresql_cannot_start_with_is_taken_back_without_a_restart_o
 #[test]
 fn a_value_that_postgresql_refuses_is_told_at_once_and_keeps_no_server_from_starting() {
     short_lease();
-    let mut cluster = Cluster::start_with(2, &[("LANGUAGE", "de")]);
-    cluster.configure(r#"{"postgresql": {"parameters": {"lc_messages": "C.UTF-8"}}}"#);
+    let etcd = Etcd::start();
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[("LANGUAGE", "de")]);
+    cluster.configure(
+        r#"{"postgresql": {"parameters": {"lc_messages": "C.UTF-8", "timezone": "Asia/Tokyo"}}}"#,
+    );
     for node in &cluster.nodes {
         wait_until("PostgreSQL speaks German", TIMEOUT, || {
             let refused = node.sql("SELECT 1/0").unwrap_err();
@@ -257,12 +262,15 @@ fn a_value_that_postgresql_refuses_is_told_at_once_and_keeps_no_server_from_star
         opinion.contains("timezone = 'Europe/Berln': invalid value"),
         "{opinion}"
     );
-    cluster.configure(mistyped);
-    let said =
-        "PostgreSQL rejects timezone = 'Europe/Berln', so it is treated as not set: invalid value";
+    let stored = leader.ask("GET", "/config", "").unwrap().1;
+    etcd.put(
+        "/service/demo/config",
+        &stored.replace("Asia/Tokyo", "Europe/Berln"),
+    );
+    let said = "PostgreSQL rejects timezone = 'Europe/Berln', so it stays 'Asia/Tokyo' until you correct it: invalid value";
     for node in &cluster.nodes {
         node.await_log(said);
-        assert!(!node.log().contains("Changed TimeZone"), "{}", node.name);
+        assert_eq!(node.query("SHOW timezone"), "Asia/Tokyo");
     }
     for node in &mut cluster.nodes {
         node.kill();
@@ -282,7 +290,93 @@ fn a_value_that_postgresql_refuses_is_told_at_once_and_keeps_no_server_from_star
             "{} starts without a word",
             node.name
         );
+        assert_eq!(node.query("SHOW timezone"), "Asia/Tokyo");
     }
+
+    // A member without data has the good value only from its copy.
+    let standby = cluster.others(cluster.await_primary())[0];
+    cluster.nodes[standby].kill();
+    fs::remove_dir_all(cluster.nodes[standby].data()).unwrap();
+    cluster.nodes[standby].start();
+    cluster.await_healthy();
+    assert_eq!(cluster.nodes[standby].query("SHOW timezone"), "Asia/Tokyo");
+
+    // The stored mistake holds up neither another change nor its own removal.
+    let leader = &cluster.nodes[cluster.await_primary()];
+    cluster.configure(r#"{"postgresql": {"parameters": {"work_mem": "7MB"}}}"#);
+    ctl(leader, &["edit-config", "--force", "-p", "work_mem=8MB"]).unwrap();
+    ctl(leader, &["edit-config", "--force", "-p", "timezone=null"]).unwrap();
+    wait_until("the zone is unset", TIMEOUT, || {
+        leader.query("SHOW timezone") != "Asia/Tokyo"
+    });
+}
+
+#[test]
+fn a_change_that_postgresql_rejects_or_that_passes_a_limit_is_not_stored() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let stored = || node.ask("GET", "/config", "").unwrap().1;
+    let before = stored();
+    let many = (0..5001).map(|it| (format!("a.b{it}"), 1.into()));
+    for (change, why) in [
+        (
+            json!({"postgresql": {"parameters": {"work_mem": "1kB"}}}),
+            "outside the valid range",
+        ),
+        // The member's own configuration sets this one too.
+        (
+            json!({"postgresql": {"parameters": {"fsync": "maybe"}}}),
+            "requires a Boolean value",
+        ),
+        (
+            json!({"postgresql": {"parameters_replica": {"max_stack_depth": "1TB"}}}),
+            "must not exceed",
+        ),
+        (
+            json!({"postgresql": {"recovery_conf": {"recovery_min_apply_delay": "5 minuts"}}}),
+            "Valid units",
+        ),
+        (
+            json!({"postgresql": {"parameters": serde_json::Map::from_iter(many)}}),
+            "more than 5000 entries",
+        ),
+        (
+            json!({"notes": "x".repeat(512 << 10)}),
+            "larger than 512 KiB",
+        ),
+    ] {
+        for method in ["PATCH", "PUT"] {
+            let (status, body) = node.ask(method, "/config", &change.to_string()).unwrap();
+            assert!(
+                status == 400 && body.contains(why),
+                "{method}, {why}: {status} {body:.500}"
+            );
+        }
+    }
+    let said = ctl(
+        node,
+        &["edit-config", "--force", "-p", "timezone=Asia/Seul"],
+    )
+    .unwrap_err();
+    assert!(
+        said.contains("PostgreSQL rejects timezone = 'Asia/Seul'"),
+        "{said}"
+    );
+    assert_eq!(stored(), before);
+
+    // A name may be that of another version, so it is stored.
+    let unknown = r#"{"postgresql": {"parameters": {"work_mme": "8MB", "jit": "of"}}}"#;
+    let advice = "PostgreSQL has no setting work_mme, so it is ignored; did you mean work_mem?";
+    let opinion = node.ask("POST", "/config", unknown).unwrap().1;
+    assert_eq!(
+        serde_json::from_str::<serde_json::Value>(&opinion).unwrap(),
+        json!({"refused": [], "warnings": [advice]})
+    );
+    cluster.configure(unknown);
+    node.await_log(advice);
+    wait_until("the other setting applies", TIMEOUT, || {
+        node.query("SHOW jit") == "off"
+    });
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod access;
 mod indexes;
+mod settings;
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;

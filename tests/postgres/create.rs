@@ -70,7 +70,6 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
         ("fsync", "off"),
         ("max_connections", "30"),
         ("log_line_prefix", "it's \\ %p "),
-        ("no_such_setting", "1"),
     ]
     .into_iter()
     .collect();
@@ -80,7 +79,6 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
         port: settings.port,
         cluster_name: "demo",
         version,
-        known_names: Some(&std::collections::BTreeSet::new()),
         synchronous_names: SynchronousNames::Configured,
         control: follow.map(|_| control::read_file(&settings.data_dir).unwrap().limits),
         without_hot_standby: false,
@@ -88,7 +86,7 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
         own_slot: "",
         citus_local_host: None,
     });
-    assert_eq!(server.problems.len(), 1, "{:?}", server.problems);
+    assert_eq!(server.problems, []);
     let (mut passwords, mut recovery) = (None, Recovery::Removed);
     if let Some(primary) = follow {
         let (conninfo, lines) = primary_conninfo(
@@ -108,7 +106,6 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
             major: version,
             recovery_conf: &Parameters::new(),
             configured: &configured,
-            known_names: None,
             standby_cluster: None,
             primary_conninfo: Some(&conninfo.to_string()),
             primary_slot_name: Some("node_2"),
@@ -157,7 +154,6 @@ fn configure_for_bootstrap(node: &Cluster, recovery_conf: &Parameters) -> Vec<St
         port: settings.port,
         cluster_name: "demo",
         version,
-        known_names: None,
         synchronous_names: SynchronousNames::Configured,
         control: None,
         without_hot_standby: true,
@@ -174,11 +170,7 @@ fn configure_for_bootstrap(node: &Cluster, recovery_conf: &Parameters) -> Vec<St
         hba: None,
         ident: None,
         hosts: None,
-        recovery: Recovery::Set(params::bootstrap_recovery_settings(
-            recovery_conf,
-            version,
-            None,
-        )),
+        recovery: Recovery::Set(params::bootstrap_recovery_settings(recovery_conf, version)),
         passwords: None,
         keep_auto_conf: false,
         bootstrap_hba: Some(render::bootstrap_hba(
@@ -478,7 +470,6 @@ async fn a_changed_setting_is_reloaded_or_waits_for_a_restart() {
             ("work_mem", "4MB", "8MB")
         ]
     );
-    assert_eq!(comparison.invalid, ["nonsense"]);
 
     let path = settings.config_file();
     let text = fs::read_to_string(&path).unwrap();

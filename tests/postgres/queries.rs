@@ -694,10 +694,19 @@ async fn the_program_says_which_settings_it_refuses_without_a_server() {
         ("log_line_prefix", "it's \\ 'quoted' %m"),
         ("my_extension.key", "anything"),
         ("TimeZone", "Europe/Berlin"),
+        // These would silence the program's messages, or change their form.
+        ("log_min_messages", "panic"),
+        ("log_error_verbosity", "verbose"),
+        ("log_parser_stats", "on"),
     ];
     assert!(refused(&good).await.is_empty());
     let mut mixed = good.to_vec();
     mixed.extend([
+        // The message about this one does not name it.
+        ("default_with_oids", "on"),
+        ("include_if_exists", "other.conf"),
+        // This one is rejected only together with `log_parser_stats`.
+        ("log_statement_stats", "on"),
         ("log_timezone", "Europe/Berln"),
         ("max_connections", "300000"),
         ("no_such_setting", "1"),
@@ -708,6 +717,9 @@ async fn the_program_says_which_settings_it_refuses_without_a_server() {
     assert_eq!(
         names,
         [
+            "default_with_oids",
+            "include_if_exists",
+            "log_statement_stats",
             "log_timezone",
             "max_connections",
             "no_such_setting",
@@ -715,7 +727,7 @@ async fn the_program_says_which_settings_it_refuses_without_a_server() {
         ]
     );
     assert_eq!(
-        refused["log_timezone"],
+        refused["log_timezone"].why,
         "invalid value for parameter \"log_timezone\": \"Europe/Berln\""
     );
 }

@@ -43,6 +43,11 @@ async fn configuration_is_written_with_compare_and_set() {
             Expect::At(Revision(7))
         )
     );
+    // Nothing has answered the check, and the change is stored all the same.
+    assert!(matches!(
+        server.commands.try_recv(),
+        Ok(Command::CheckSettings { .. })
+    ));
     assert!(matches!(server.commands.try_recv(), Ok(Command::Wake)));
     let (status, _) = server
         .ask("PATCH", "/config", Some(r#"{"ttl": "20"}"#))

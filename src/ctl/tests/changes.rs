@@ -78,6 +78,45 @@ async fn pause_and_its_refusals() {
 }
 
 #[tokio::test]
+async fn settings_change_although_no_member_can_check_them() {
+    const TROUBLED: &[(&str, u16, &str)] = &[("POST /config", 503, "")];
+    const PATRONI: &[(&str, u16, &str)] = &[("POST /config", 501, "")];
+    for (answers, warns) in [(TROUBLED, true), (PATRONI, false)] {
+        let url = stub(answers).await;
+        let mut data = plain();
+        for member in data.members.values_mut() {
+            member.api_url = Some(url.clone());
+        }
+        let store = FixedStore::new(data);
+        let ran = run_with(&store, "edit-config -p work_mem=8MB --force -q", "").await;
+        assert_eq!((ran.code, ran.out.as_str()), (0, "Configuration changed\n"));
+        assert_eq!(
+            ran.err.contains("no member could check"),
+            warns,
+            "{}",
+            ran.err
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_document_may_not_pass_the_size_limit_but_may_change_beyond_it() {
+    let store = FixedStore::new(plain());
+    let notes = "x".repeat(512 << 10);
+    let line = format!(
+        "edit-config -s a={0} -s b={0} --force -q",
+        &notes[..300_000]
+    );
+    let ran = run_with(&store, &line, "").await;
+    assert!(ran.code == 1 && ran.err.contains("512 KiB"), "{}", ran.err);
+    if let Some(config) = &mut store.cluster.lock().unwrap().config {
+        config.data.insert("notes".to_owned(), notes.into());
+    }
+    let ran = run_with(&store, "edit-config -s ttl=40 --force -q", "").await;
+    assert_eq!(ran.out, "Configuration changed\n", "{}", ran.err);
+}
+
+#[tokio::test]
 async fn a_pause_ends_and_settings_change_although_the_store_has_lost_them() {
     const IGNORANT: &[(&str, u16, &str)] = &[("GET /config", 502, ""), ("PATCH /config", 503, "")];
     const IN_FORCE: &str = r#"{"pause": true, "standby_cluster": {"host": "far"}}"#;

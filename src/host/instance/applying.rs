@@ -14,7 +14,6 @@ use howdah_postgres::sql::Session;
 
 use super::Instance;
 use super::plan::{Plan, StartAs};
-use super::refusals::Refusals;
 use crate::host::FILE_IO_TIMEOUT;
 
 impl Instance {
@@ -27,13 +26,6 @@ impl Instance {
             self.observer.forget();
         }
         self.plan = Arc::new(plan);
-    }
-
-    /// Records the settings that PostgreSQL rejects, so that they are left out of its files.
-    pub(in crate::host) fn refuse(&mut self, refused: Refusals) {
-        if *self.plan.refused != refused {
-            Arc::make_mut(&mut self.plan).refused = Arc::new(refused);
-        }
     }
 
     /// Makes the next [`Instance::settle_plan`] reload a running server, even if its files have not changed.
@@ -128,7 +120,7 @@ impl Instance {
             .as_ref()
             .map(|old| old.layout(version, &way, limits).wanted.parameters)
             .unwrap_or_default();
-        let mut layout = self.plan.layout(version, &way, limits);
+        let layout = self.plan.layout(version, &way, limits);
         for problem in &layout.problems {
             tracing::warn!("{problem}");
         }
@@ -137,10 +129,6 @@ impl Instance {
         };
         let rows = setting_rows(session).await?;
         let comparison = changes::compare(&layout.wanted.parameters, &previous, &rows);
-        for name in &comparison.invalid {
-            tracing::warn!("Removing invalid parameter `{name}` from postgresql.parameters");
-            layout.wanted.parameters.remove(name);
-        }
         for change in &comparison.changes {
             let restart = if change.restart {
                 " (restart might be required)"
@@ -202,7 +190,7 @@ impl Instance {
                 // 14, a changed restore_command needs a restart.
                 let is_standby = self.sample.as_ref().is_some_and(|it| it.in_recovery);
                 pending.retain(|name, _| {
-                    is_standby || !howdah_postgres::files::version_rules::is_recovery(name)
+                    is_standby || !howdah_postgres::files::recovery_names::is_recovery(name)
                 });
                 // Add the limits that were raised to pg_control's values. The server cannot see them as pending, because its files have the raised
                 // values.

@@ -17,7 +17,7 @@ use howdah_core::slots::SYNCHRONIZED_STANDBY_SLOTS;
 use howdah_core::types::Role;
 use howdah_moving::{CONTROL_DATABASE, Source};
 use howdah_postgres::files::params::{Parameters, is_controlled};
-use howdah_postgres::files::version_rules;
+use howdah_postgres::files::recovery_names;
 use howdah_postgres::{Settings, SourceLogin};
 use serde_json::{Map, Value, json};
 
@@ -128,7 +128,7 @@ impl Effective {
                 "this cluster is a copy, and ignores the original's {name}; set another one with `patronictl edit-config`, or remove its entry from {} there",
                 inherited::KEY
             ));
-            if version_rules::is_recovery(name) {
+            if recovery_names::is_recovery(name) {
                 if self.recovery_conf.get(name).is_none() {
                     self.recovery_conf.set(name, "");
                 }
@@ -630,7 +630,7 @@ fn archive(config: &Config, parameters: &mut Parameters, recovery_conf: &mut Par
         set_if_open(parameters, "archive_command", &address.archive_command());
     }
     // If `parameters` has any recovery setting, `recovery_conf` is ignored.
-    let has_recovery = (parameters.iter()).any(|(name, _)| version_rules::is_recovery(name));
+    let has_recovery = (parameters.iter()).any(|(name, _)| recovery_names::is_recovery(name));
     let target = match has_recovery {
         true => parameters,
         false => recovery_conf,

@@ -23,7 +23,7 @@ use howdah_postgres::upkeep::copies;
 
 use super::awaited_slots::MemberSlots;
 use super::effective::Effective;
-use super::refusals::{Refusals, without_refused};
+use super::refusals::Verdicts;
 
 pub(super) const WAL_INIT_ZERO: &str = "wal_init_zero";
 /// The setting that shows, to people and to the next agent, that `default_transaction_read_only` is on for [`Plan::waits_for_standbys`].
@@ -41,10 +41,10 @@ pub(in crate::host) struct Plan {
     /// The `application_name` towards the source of a standby cluster.
     pub(in crate::host) name_at_source: String,
     pub(in crate::host) bootstrap: Bootstrap,
-    /// The settings that the `postgres` program knows.
+    /// The settings that the `postgres` program lists.
     pub(in crate::host) known_names: Option<Arc<BTreeSet<String>>>,
-    /// The configured settings that PostgreSQL rejects.
-    pub(in crate::host) refused: Arc<Refusals>,
+    /// What the `postgres` program has said about the configured settings.
+    pub(in crate::host) verdicts: Arc<Verdicts>,
     /// Synchronous mode is on.
     pub(in crate::host) synchronous: bool,
     /// The cluster is paused.
@@ -151,8 +151,7 @@ impl Plan {
             LocalHost::Socket(directory) => directory.display().to_string(),
             LocalHost::DefaultSocket => "localhost".to_owned(),
         };
-        let (mut configured, mut refused) =
-            without_refused(&self.effective.parameters, &self.refused);
+        let (mut configured, mut refused) = self.usable(&self.effective.parameters);
         let rules = self.effective.pg_hba.as_deref();
         refused.extend(self.effective.extensions.apply(&mut configured, rules));
         if (self.known_names.as_ref())
@@ -166,7 +165,6 @@ impl Plan {
             port: self.effective.settings.port,
             cluster_name: &self.scope,
             version,
-            known_names: self.known_names.as_deref(),
             synchronous_names: self.synchronous_names(),
             control: match way {
                 StartAs::Primary | StartAs::RunningPrimary | StartAs::Restored(_) => None,
@@ -217,15 +215,21 @@ impl Plan {
                 recovery_conf: Some(recovery_conf),
                 ..
             }) => {
-                let names = self.known_names.as_deref();
-                let settings = params::bootstrap_recovery_settings(recovery_conf, major, names);
+                let usable = self.usable(recovery_conf).0;
+                let unknown = recovery_conf
+                    .iter()
+                    .filter(|(it, _)| usable.get(it).is_none());
+                problems.extend(unknown.map(|(name, _)| {
+                    format!("{name} in the bootstrap method's recovery_conf is ignored, because PostgreSQL does not take it")
+                }));
+                let settings = params::bootstrap_recovery_settings(&usable, major);
                 problems.extend(settings.problems.iter().map(ToString::to_string));
                 (Recovery::Set(settings), None)
             }
             StartAs::Restored(_) => (Recovery::Removed, None),
             StartAs::Standby(upstream) => {
                 let (settings, passwords) = self.recovery(major, upstream);
-                problems.extend(without_refused(&self.effective.recovery_conf, &self.refused).1);
+                problems.extend(self.usable(&self.effective.recovery_conf).1);
                 problems.extend(settings.problems.iter().map(ToString::to_string));
                 (Recovery::Set(settings), passwords)
             }
@@ -266,6 +270,12 @@ impl Plan {
                 },
             },
         }
+    }
+
+    /// Returns the settings to write for these configured ones, and a log line for each that PostgreSQL rejects.
+    pub(in crate::host) fn usable(&self, configured: &Parameters) -> (Parameters, Vec<String>) {
+        self.verdicts
+            .usable(configured, self.known_names.as_deref())
     }
 
     fn bootstrap_hba(&self, restored: &Restored) -> String {
@@ -331,7 +341,7 @@ impl Plan {
             }
             None => (None, None),
         };
-        let usable = |configured: &Parameters| without_refused(configured, &self.refused).0;
+        let usable = |configured: &Parameters| self.usable(configured).0;
         let delay = |standby: &dynamic::StandbyCluster| {
             let name = "recovery_min_apply_delay";
             let configured = standby.recovery_min_apply_delay.as_ref();
@@ -348,7 +358,6 @@ impl Plan {
             major,
             recovery_conf: &usable(&self.effective.recovery_conf),
             configured: &usable(&self.effective.parameters),
-            known_names: self.known_names.as_deref(),
             standby_cluster,
             primary_conninfo: primary_conninfo.as_deref(),
             primary_slot_name: slot.as_deref(),

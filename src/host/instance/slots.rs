@@ -423,7 +423,8 @@ impl Host {
                 })
                 .zip(feedback_slot);
             // The restart for the copies applies the configured limit.
-            let limit = params::slot_limit(&self.instance.plan().effective.parameters);
+            let plan = self.instance.plan();
+            let limit = params::slot_limit(&plan.usable(&plan.effective.parameters).0);
             let slots = &mut self.slots;
             slots.record_copies(found, address.as_ref(), &present, &logical, &mut problems);
             let mut copies = slots::copies(&present, &logical, published, &slots.broken, replayed);

@@ -128,9 +128,14 @@ impl JobContext {
         .await?;
         tracing::info!("replica has been created using {method}");
         Box::pin(self.adopt_remote(from)).await?;
-        let mut layout = self
-            .plan
-            .layout(self.version, &StartAs::Standby(from), None);
+        let mut plan = (*self.plan).clone();
+        // The copied postgresql.conf has the values that the source keeps in place of rejected ones.
+        if plan.verdicts.lacks_earlier_value()
+            && let Err(error) = Box::pin(plan.validate_again(self.version)).await
+        {
+            tracing::warn!("cannot validate the settings with PostgreSQL: {error}");
+        }
+        let mut layout = plan.layout(self.version, &StartAs::Standby(from), None);
         // A member's rules stay until the start, because they show whether the cluster has those of the sample configuration.
         (layout.wanted.hba)
             .take_if(|_| effective.is_production && matches!(from, Upstream::Member { .. }));

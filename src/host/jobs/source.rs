@@ -57,6 +57,8 @@ impl JobContext {
         plan.effective.settings.bin_dir = Some(programs);
         let known = introspect::known_names(&plan.effective.settings).await;
         plan.known_names = Some(Arc::new(known.context("list the settings")?));
+        let validated = plan.validate_again(fitting.version).await;
+        validated.context("validate the settings")?;
         Ok(fitting)
     }
 }

@@ -9,7 +9,7 @@ use howdah_core::types::PgVersion;
 
 use crate::files::conninfo::Conninfo;
 use crate::files::params::{Parameters, PendingReason, PendingRestart};
-use crate::files::{quantity, version_rules};
+use crate::files::{quantity, recovery_names};
 
 /// One row of `pg_settings`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,8 +47,6 @@ pub struct Comparison {
     pub pending: PendingRestart,
     /// Whether postgresql.conf must be rewritten and the server reloaded.
     pub rewrite: bool,
-    /// Wanted names that the server does not know; they must not be written.
-    pub invalid: Vec<String>,
 }
 
 /// Compares the wanted settings with the running ones. `previous` has the settings of the last configuration that was written.
@@ -59,7 +57,7 @@ pub fn compare(wanted: &Parameters, previous: &Parameters, rows: &[SettingRow]) 
     let mut comparison = Comparison::default();
     // hot_standby is only ever changed around a custom bootstrap, which restarts the server itself.
     let skipped =
-        |name: &str| name.eq_ignore_ascii_case("hot_standby") || version_rules::is_recovery(name);
+        |name: &str| name.eq_ignore_ascii_case("hot_standby") || recovery_names::is_recovery(name);
     let mut names: BTreeMap<String, &str> = BTreeMap::new();
     for (name, _) in previous
         .iter()
@@ -73,9 +71,8 @@ pub fn compare(wanted: &Parameters, previous: &Parameters, rows: &[SettingRow]) 
         match rows.iter().find(|row| row.name.eq_ignore_ascii_case(name)) {
             Some(row) if row.context == "internal" => {}
             Some(row) => compare_known(row, new, old, rows, &mut comparison),
-            None if name.contains('.') => comparison.rewrite |= new != old,
-            None if new.is_some() => comparison.invalid.push(name.to_owned()),
-            None => {}
+            // The view lacks hidden settings, old names and the settings of libraries that are not loaded.
+            None => comparison.rewrite |= new != old,
         }
     }
     comparison
@@ -248,7 +245,7 @@ pub fn recovery_need(
         return RequiredAction::Restart;
     }
     let mut need = RequiredAction::Nothing;
-    for name in version_rules::recovery_names().filter(|name| !IGNORED.contains(name)) {
+    for name in recovery_names::all().filter(|name| !IGNORED.contains(name)) {
         let row = running
             .rows
             .iter()
@@ -418,13 +415,12 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_setting_is_a_change_and_an_unknown_one_is_invalid() {
+    fn a_removed_setting_is_a_change() {
         let previous = parameters(&[("work_mem", "4MB"), ("gone", "1")]);
-        let wanted = parameters(&[("no_such_setting", "1")]);
+        let wanted = parameters(&[]);
         let comparison = compare(&wanted, &previous, &rows());
         assert_eq!(comparison.changes.len(), 1);
         assert_eq!(comparison.changes[0].new_value, "");
-        assert_eq!(comparison.invalid, ["no_such_setting"]);
     }
 
     #[test]
@@ -434,7 +430,7 @@ mod tests {
         let comparison = compare(&wanted, &previous, &rows());
         assert!(comparison.rewrite && comparison.changes.is_empty());
         let comparison = compare(&parameters(&[("x.y", "1")]), &parameters(&[]), &rows());
-        assert!(comparison.rewrite && comparison.invalid.is_empty());
+        assert!(comparison.rewrite && comparison.changes.is_empty());
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub async fn usable_programs(settings: &Settings) -> anyhow::Result<PgVersion> {
     anyhow::bail!("postgresql.bin_dir: {reason}; {instead}")
 }
 
-/// The names of all settings the `postgres` program knows, lower case.
+/// The names of the settings that the `postgres` program lists, lower case. It hides some that it accepts, such as the developer options.
 ///
 /// # Errors
 /// Fails if the program cannot be run.

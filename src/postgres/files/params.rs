@@ -1,19 +1,18 @@
-//! The settings PostgreSQL runs with: controlled settings, per-version filtering, values demanded by pg_controldata, recovery settings.
+//! The settings PostgreSQL runs with: controlled settings, values demanded by pg_controldata, recovery settings. `validate` judges the values.
 //!
 //! This module is pure: it does not log, read files or talk to a server. Settings that had to be changed or dropped are returned as [`Problem`]s. See
 //! spec/configuration.md §5.
 
 mod recovery;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use howdah_config::limits::SLOTS;
 use howdah_core::slots::SYNCHRONIZED_STANDBY_SLOTS;
 use howdah_core::types::PgVersion;
 
 use crate::control::Limits;
-use crate::files::quantity;
-use crate::files::version_rules::{self, Problem, Validity};
+use crate::files::{quantity, recovery_names};
 
 pub use recovery::{
     FollowInputs, RecoverySettings, Signal, StandbyCluster, bootstrap_recovery_settings,
@@ -76,6 +75,22 @@ impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Parameters {
         }
         parameters
     }
+}
+
+/// A setting that is not written as it is configured. `Display` gives Patroni's log line.
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+pub enum Problem {
+    /// A recovery setting that this version does not have, or whose value it would not take.
+    #[error("Removing unexpected parameter={name} value={value} from the config")]
+    Unexpected { name: String, value: String },
+    /// A setting that the cluster controls has a value it must not have.
+    #[error("postgresql parameter {name}={value} failed validation, defaulting to {default}")]
+    Controlled {
+        name: String,
+        value: String,
+        /// What is used instead.
+        default: String,
+    },
 }
 
 /// The values that a controlled setting accepts.
@@ -164,6 +179,36 @@ pub fn is_controlled(name: &str) -> bool {
     CONTROLLED.iter().any(|c| c.name.eq_ignore_ascii_case(name))
 }
 
+/// Whether the `postgres` program of this version can judge the setting as it is configured. The others are replaced or translated before they are
+/// written, take any text, or belong in recovery.conf.
+#[must_use]
+pub fn is_for_postgres_to_judge(name: &str, version: PgVersion) -> bool {
+    match name.to_ascii_lowercase().as_str() {
+        "listen_addresses" | "port" | "cluster_name" => false,
+        "wal_level" => version.0 >= 90_600,
+        "wal_keep_size" => version.at_least(13),
+        "wal_keep_segments" => !version.at_least(13),
+        recovery_names::APPLY_DELAY => version.at_least(12),
+        name => !recovery_names::is_recovery(name),
+    }
+}
+
+/// The controlled settings whose configured values are outside Howdah's own limits.
+#[must_use]
+pub fn outside_limits(configured: &Parameters, version: PgVersion) -> Vec<Problem> {
+    let problem = |c: &Controlled| {
+        let value = configured.get(c.name)?;
+        let is_outside =
+            !matches!(c.valid, Constraint::NotSettable) && normalised(c.valid, value).is_none();
+        is_outside.then(|| Problem::Controlled {
+            name: c.name.to_owned(),
+            value: value.to_owned(),
+            default: c.default(version).to_owned(),
+        })
+    };
+    CONTROLLED.iter().filter_map(problem).collect()
+}
+
 /// The `max_replication_slots` that these settings give a server.
 #[must_use]
 pub fn slot_limit(configured: &Parameters) -> usize {
@@ -194,7 +239,7 @@ pub enum SynchronousNames<'a> {
 /// Everything that determines the server's settings.
 #[derive(Debug, Clone)]
 pub struct ServerInputs<'a> {
-    /// `postgresql.parameters` of the effective configuration.
+    /// `postgresql.parameters` of the effective configuration, without what PostgreSQL rejects.
     pub configured: &'a Parameters,
     /// Host part of `postgresql.listen`.
     pub listen_addresses: &'a str,
@@ -205,8 +250,6 @@ pub struct ServerInputs<'a> {
     /// The server's full version. If that is unknown, it is the binary's version if its major matches the data directory, otherwise the data
     /// directory's major (§5.5).
     pub version: PgVersion,
-    /// The names that `postgres --describe-config` printed, in lower case. If `None`, no setting is dropped for lack of a rule.
-    pub known_names: Option<&'a BTreeSet<String>>,
     /// Where `synchronous_standby_names` comes from.
     pub synchronous_names: SynchronousNames<'a>,
     /// pg_controldata's values; `None` when a primary is started.
@@ -240,7 +283,7 @@ pub struct ServerSettings {
     pub parameters: Parameters,
     /// The postmaster's `--name=value` arguments, in order.
     pub command_line: Vec<(String, String)>,
-    /// What was dropped, clamped or replaced by its default.
+    /// The controlled settings that were replaced by their defaults.
     pub problems: Vec<Problem>,
     /// The settings that were raised to pg_controldata's value. At a start, they replace the pending-restart set.
     pub raised: PendingRestart,
@@ -249,9 +292,13 @@ pub struct ServerSettings {
 /// Computes the settings of the server (§5.1 – §5.5). Independent of the role, except through the fields of the inputs.
 #[must_use]
 pub fn server_settings(inputs: &ServerInputs<'_>) -> ServerSettings {
-    let mut problems = Vec::new();
-    let mut parameters = controlled_settings(inputs, &mut problems);
-    add_ordinary(inputs, &mut parameters, &mut problems);
+    let problems = outside_limits(inputs.configured, inputs.version);
+    let mut parameters = controlled_settings(inputs);
+    for (name, value) in inputs.configured.iter() {
+        if !is_controlled(name) && !recovery_names::is_recovery(name) {
+            parameters.set(name, value);
+        }
+    }
     if let Some(host) = inputs.citus_local_host {
         apply_citus(&mut parameters, host);
     }
@@ -291,7 +338,7 @@ pub fn server_settings(inputs: &ServerInputs<'_>) -> ServerSettings {
     }
 }
 
-fn controlled_settings(inputs: &ServerInputs<'_>, problems: &mut Vec<Problem>) -> Parameters {
+fn controlled_settings(inputs: &ServerInputs<'_>) -> Parameters {
     let mut parameters = Parameters::new();
     for c in &CONTROLLED {
         let value = match (c.name, inputs.configured.get(c.name)) {
@@ -300,15 +347,9 @@ fn controlled_settings(inputs: &ServerInputs<'_>, problems: &mut Vec<Problem>) -
             ("cluster_name", _) => inputs.cluster_name.to_owned(),
             // Kept unset here unless configured: each is the other's default (see `convert_wal_keep`).
             ("wal_keep_segments" | "wal_keep_size", None) => continue,
-            (_, None) => c.default(inputs.version).to_owned(),
-            (_, Some(value)) => normalised(c.valid, value).unwrap_or_else(|| {
-                problems.push(Problem::Controlled {
-                    name: c.name.to_owned(),
-                    value: value.to_owned(),
-                    default: c.default(inputs.version).to_owned(),
-                });
-                c.default(inputs.version).to_owned()
-            }),
+            (_, value) => value
+                .and_then(|value| normalised(c.valid, value))
+                .unwrap_or_else(|| c.default(inputs.version).to_owned()),
         };
         parameters.set(c.name, value);
     }
@@ -373,44 +414,6 @@ fn convert_wal_keep(parameters: &mut Parameters, version: PgVersion) {
             );
         }
     }
-}
-
-fn add_ordinary(
-    inputs: &ServerInputs<'_>,
-    parameters: &mut Parameters,
-    problems: &mut Vec<Problem>,
-) {
-    for (name, value) in inputs.configured.iter() {
-        if is_controlled(name) || version_rules::is_recovery(name) {
-            continue;
-        }
-        // PostgreSQL 18 renamed `ssl_ecdh_curve` to `ssl_groups`, and maps the old name to the new one too (`map_old_guc_names` in `guc.c`).
-        let is_renamed = inputs.version.at_least(18) && name.eq_ignore_ascii_case("ssl_ecdh_curve");
-        let name = match is_renamed {
-            true if inputs.configured.get("ssl_groups").is_some() => continue,
-            true => "ssl_groups",
-            false => name,
-        };
-        match version_rules::check(name, value, inputs.version) {
-            Validity::Keep => parameters.set(name, value),
-            Validity::Clamp { value, problem } => {
-                parameters.set(name, value);
-                problems.push(problem);
-            }
-            Validity::Drop(problem) => problems.push(problem),
-            Validity::NoRule if name.contains('.') || is_known(inputs.known_names, name) => {
-                parameters.set(name, value)
-            }
-            Validity::NoRule => problems.push(Problem::Unexpected {
-                name: name.to_owned(),
-                value: value.to_owned(),
-            }),
-        }
-    }
-}
-
-fn is_known(names: Option<&BTreeSet<String>>, name: &str) -> bool {
-    names.is_none_or(|names| names.contains(&name.to_ascii_lowercase()))
 }
 
 fn apply_citus(parameters: &mut Parameters, local_host: &str) {
@@ -522,7 +525,6 @@ mod tests {
             port: 5432,
             cluster_name: "demo",
             version: PgVersion(version),
-            known_names: None,
             synchronous_names: SynchronousNames::Configured,
             control: None,
             without_hot_standby: false,
@@ -679,53 +681,35 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_settings_are_filtered_by_version() {
-        let configured: Parameters = [
-            ("work_mem", "1kB"),
-            ("checkpoint_segments", "3"),
-            ("auto_explain.log_min_duration", "5"),
-            ("restore_command", "cp"),
-            ("fsync", "perhaps"),
-            ("DateStyle", "ISO"),
-            ("brand_new", "1"),
-        ]
-        .into_iter()
-        .collect();
-        let known = BTreeSet::from(["brand_new".to_owned()]);
-        let mut given = inputs(&configured, 150_000);
-        given.known_names = Some(&known);
-        let settings = server_settings(&given);
-        assert_eq!(settings.parameters.get("work_mem"), Some("64"));
-        assert_eq!(settings.parameters.get("checkpoint_segments"), None);
-        assert_eq!(
-            settings.parameters.get("auto_explain.log_min_duration"),
-            Some("5")
-        );
-        assert_eq!(settings.parameters.get("restore_command"), None);
-        assert_eq!(settings.parameters.get("fsync"), None);
-        assert_eq!(settings.parameters.get("brand_new"), Some("1"));
-        assert!(
-            settings
-                .parameters
-                .iter()
-                .any(|(name, _)| name == "DateStyle")
-        );
-        assert_eq!(settings.problems.len(), 3, "{:?}", settings.problems);
+    fn postgres_judges_only_what_is_written_as_it_is_configured() {
+        for (name, version, expected) in [
+            ("Work_Mem", 150_000, true),
+            ("max_connections", 150_000, true),
+            ("port", 150_000, false),
+            ("wal_level", 90_500, false),
+            ("wal_keep_segments", 150_000, false),
+            ("wal_keep_size", 120_000, false),
+            ("trigger_file", 150_000, false),
+            ("recovery_min_apply_delay", 110_000, false),
+            ("recovery_min_apply_delay", 120_000, true),
+        ] {
+            let is_judged = is_for_postgres_to_judge(name, PgVersion(version));
+            assert_eq!(is_judged, expected, "{name} in {version}");
+        }
     }
 
     #[test]
-    fn a_renamed_setting_is_written_by_its_present_name() {
-        let curve = ("ssl_ecdh_curve", "X25519");
-        let written = |configured: &[(&str, &str)], major| {
-            let configured: Parameters = configured.iter().copied().collect();
-            let parameters = server_settings(&inputs(&configured, major)).parameters;
-            ["ssl_ecdh_curve", "ssl_groups"].map(|name| parameters.get(name).map(str::to_owned))
-        };
-        let value = |text: &str| Some(text.to_owned());
-        assert_eq!(written(&[curve], 170_000), [value("X25519"), None]);
-        assert_eq!(written(&[curve], 180_000), [None, value("X25519")]);
-        let both = [curve, ("ssl_groups", "prime256v1")];
-        assert_eq!(written(&both, 180_000), [None, value("prime256v1")]);
+    fn recovery_conf_gets_nothing_that_would_stop_an_old_standby() {
+        let none = Parameters::new();
+        for (name, value, is_kept) in [
+            ("recovery_min_apply_delay", "5min", true),
+            ("recovery_min_apply_delay", "5 minuts", false),
+            ("work_mem", "4MB", false),
+        ] {
+            let recovery: Parameters = [(name, value)].into_iter().collect();
+            let settings = follow_settings(&follow(110_000, &recovery, &none));
+            assert_eq!(settings.parameters.get(name).is_some(), is_kept, "{value}");
+        }
     }
 
     #[test]
@@ -795,7 +779,6 @@ mod tests {
             major: PgVersion(major),
             recovery_conf,
             configured,
-            known_names: None,
             standby_cluster: None,
             primary_conninfo: Some("host=a"),
             primary_slot_name: Some("me"),
@@ -896,7 +879,7 @@ mod tests {
         ]
         .into_iter()
         .collect();
-        let settings = bootstrap_recovery_settings(&recovery, PgVersion(150_000), None);
+        let settings = bootstrap_recovery_settings(&recovery, PgVersion(150_000));
         assert_eq!(settings.signal, Signal::Recovery);
         assert_eq!(
             text(&settings.parameters),
@@ -922,7 +905,6 @@ mod tests {
                 .into_iter()
                 .collect(),
             PgVersion(90_400),
-            None,
         );
         assert_eq!(text(&old.parameters), "pause_at_recovery_target=false");
     }

@@ -5,10 +5,13 @@
 use howdah_config::value;
 use serde_json::Value;
 
-/// `on/true/yes/1` and `off/false/no/0`, any case; `None` for anything else.
+/// `on/true/yes/1` and `off/false/no/0` in any case, or a beginning that only one of them has; `None` for anything else.
 #[must_use]
 pub(crate) fn parse_bool(text: &str) -> Option<bool> {
-    value::parse_bool_text(text)
+    let text = text.to_ascii_lowercase();
+    let begins = |words: [&str; 4]| words.iter().any(|word| word.starts_with(&text));
+    let is_true = begins(["on", "true", "yes", "1"]);
+    (is_true != begins(["off", "false", "no", "0"])).then_some(is_true)
 }
 
 /// Parses an integer in `base` units, rounding half to even. A base may have a multiplier (`8kB`, `16MB`). If it is `None`, no unit is allowed.
@@ -77,6 +80,15 @@ mod tests {
         for (text, base, expected) in cases {
             assert_eq!(parse_integer(text, base), expected, "{text:?} in {base:?}");
         }
+    }
+
+    #[test]
+    fn a_boolean_may_be_abbreviated() {
+        let read = ["of", "T", "ye", "o", "", "onn"].map(parse_bool);
+        assert_eq!(
+            read,
+            [Some(false), Some(true), Some(true), None, None, None]
+        );
     }
 
     #[test]

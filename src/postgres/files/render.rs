@@ -94,7 +94,7 @@ pub(crate) fn auto_conf_without_recovery(text: &str) -> Option<String> {
             .chars()
             .take_while(|c| c.is_ascii_alphanumeric() || *c == '_')
             .collect();
-        crate::files::version_rules::is_recovery(&name)
+        crate::files::recovery_names::is_recovery(&name)
     };
     if !text.lines().any(|line| is_recovery(&line)) {
         return None;

@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::Settings;
 use crate::files::atomic_write::{FileError, ManagedFiles, place_bytes};
-use crate::files::{render, version_rules};
+use crate::files::{recovery_names, render};
 
 /// Appends the end marker, a line with a digest of all the text before it. `include` is the name of the included file.
 #[must_use]
@@ -43,7 +43,7 @@ pub(crate) fn user_edits<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
     let is_changed = !end.contains(&format!("({})", digest(generated)));
     let changed = generated.lines().filter(|line| {
         let is_setting = server_files::setting(line).is_some_and(|(name, _)| {
-            !name.starts_with("include") && !version_rules::is_recovery(&name)
+            !name.starts_with("include") && !recovery_names::is_recovery(&name)
         });
         is_changed && is_setting && !before.lines().any(|known| known == *line)
     });

@@ -212,6 +212,16 @@ fn recovery_section(postgresql_conf: &Path) -> String {
     start.map(|at| text[at..].to_owned()).unwrap_or_default()
 }
 
+/// The settings in the generated postgresql.conf, with which the server last ran. There are none if the file is missing or is not a generated one.
+pub async fn last_written(settings: &Settings) -> Parameters {
+    let text = tokio::fs::read_to_string(settings.config_file()).await;
+    let text = text.ok().filter(|it| it.starts_with(render::HEADER));
+    let lines = user_edits::generated(text.as_deref().unwrap_or_default()).lines();
+    lines
+        .filter_map(howdah_config::server_files::setting)
+        .collect()
+}
+
 /// Writes the password file, readable only by its owner. Returns whether the content changed.
 pub fn write_passwords(path: &Path, content: &str) -> Result<bool, FileError> {
     let owner = path.parent().and_then(owner_to_give);

@@ -1,12 +1,9 @@
 //! The recovery settings of a standby, and of a custom bootstrap.
 
-use std::collections::BTreeSet;
-
 use howdah_core::types::PgVersion;
 
-use super::{Parameters, is_known};
-use crate::files::version_rules::{self, Problem, Validity};
-use crate::files::{newer_history, quantity};
+use super::{Parameters, Problem};
+use crate::files::{newer_history, quantity, recovery_names};
 
 /// Settings of a standby cluster that override `recovery_conf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -27,8 +24,6 @@ pub struct FollowInputs<'a> {
     pub recovery_conf: &'a Parameters,
     /// `postgresql.parameters`; recovery settings in it replace the whole `recovery_conf`.
     pub configured: &'a Parameters,
-    /// The names `postgres --describe-config` printed, lower case.
-    pub known_names: Option<&'a BTreeSet<String>>,
     /// The standby cluster's settings, or `None` if this is not a standby cluster.
     pub standby_cluster: Option<StandbyCluster<'a>>,
     /// The connection to the upstream server, or `None` to follow no server.
@@ -53,7 +48,7 @@ pub struct RecoverySettings {
     pub parameters: Parameters,
     /// The kind of recovery.
     pub signal: Signal,
-    /// What was dropped or clamped.
+    /// What was dropped.
     pub problems: Vec<Problem>,
 }
 
@@ -63,7 +58,7 @@ pub fn follow_settings(inputs: &FollowInputs<'_>) -> RecoverySettings {
     let in_parameters: Parameters = inputs
         .configured
         .iter()
-        .filter(|(name, _)| version_rules::is_recovery(name))
+        .filter(|(name, _)| recovery_names::is_recovery(name))
         .collect();
     let source = if in_parameters.is_empty() {
         inputs.recovery_conf
@@ -79,7 +74,7 @@ pub fn follow_settings(inputs: &FollowInputs<'_>) -> RecoverySettings {
     };
     let user: Parameters = source.iter().filter(|(name, _)| !ours(name)).collect();
     let mut problems = Vec::new();
-    let mut parameters = valid_recovery(&user, inputs.major, inputs.known_names, &mut problems);
+    let mut parameters = valid_recovery(&user, inputs.major, &mut problems);
     if let Some(standby) = inputs.standby_cluster {
         let delay = standby
             .recovery_min_apply_delay
@@ -137,7 +132,6 @@ pub fn follow_settings(inputs: &FollowInputs<'_>) -> RecoverySettings {
 pub fn bootstrap_recovery_settings(
     recovery_conf: &Parameters,
     major: PgVersion,
-    known_names: Option<&BTreeSet<String>>,
 ) -> RecoverySettings {
     let mut problems = Vec::new();
     let mut source = recovery_conf.clone();
@@ -146,7 +140,7 @@ pub fn bootstrap_recovery_settings(
         source.remove("standby_mode");
     }
     RecoverySettings {
-        parameters: valid_recovery(&source, major, known_names, &mut problems),
+        parameters: valid_recovery(&source, major, &mut problems),
         signal: if standby {
             Signal::Standby
         } else {
@@ -156,11 +150,10 @@ pub fn bootstrap_recovery_settings(
     }
 }
 
-/// Translates settings that other versions name differently, and keeps those that this version accepts.
+/// Translates settings that other versions name differently, and keeps those that this version has.
 fn valid_recovery(
     source: &Parameters,
     major: PgVersion,
-    known: Option<&BTreeSet<String>>,
     problems: &mut Vec<Problem>,
 ) -> Parameters {
     let mut source = source.clone();
@@ -194,26 +187,23 @@ fn valid_recovery(
     }
     let mut parameters = Parameters::new();
     for (name, value) in source.iter() {
-        let acceptable = if major.at_least(12) {
-            is_known(known, name)
+        let is_usable = if major.at_least(12) {
+            recovery_names::is_recovery_in(name, major) || !recovery_names::is_recovery(name)
+        } else if name.eq_ignore_ascii_case(recovery_names::APPLY_DELAY) {
+            // No program checks recovery.conf, and a standby would not start with a delay that it cannot read.
+            let delay = quantity::parse_integer(value, Some("ms"));
+            recovery_names::is_recovery_in(name, major)
+                && delay.is_some_and(|it| (0..=i32::MAX.into()).contains(&it))
         } else {
-            version_rules::is_recovery(name)
+            recovery_names::is_recovery_in(name, major)
         };
-        match version_rules::check_recovery(name, value, major) {
-            Validity::Keep => parameters.set(name, value),
-            Validity::Clamp { value, problem } => {
-                parameters.set(name, value);
-                problems.push(problem);
-            }
-            Validity::Drop(problem) => problems.push(problem),
-            // Without the server's list a name is kept only if some version had it as a recovery setting.
-            Validity::NoRule if acceptable && (known.is_some() || !major.at_least(12)) => {
-                parameters.set(name, value)
-            }
-            Validity::NoRule => problems.push(Problem::Unexpected {
+        if is_usable {
+            parameters.set(name, value);
+        } else {
+            problems.push(Problem::Unexpected {
                 name: name.to_owned(),
                 value: value.to_owned(),
-            }),
+            });
         }
     }
     parameters

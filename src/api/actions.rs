@@ -711,6 +711,11 @@ pub(super) async fn citus(State(api): State<Arc<Api>>, request: Request) -> Answ
     Ok(api.text(200, "OK"))
 }
 
+/// `GET /store_token` (not in Patroni): a node of the embedded store asks this to recognise a member behind NAT.
+pub(super) async fn store_token(State(api): State<Arc<Api>>) -> Answer {
+    Ok(api.json(&serde_json::json!({"digest": api.store()?.token_digest()})))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

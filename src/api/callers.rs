@@ -5,10 +5,8 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::http::HeaderMap;
 use howdah_config::secrets;
 use howdah_core::cluster::{ApiKey, Cluster};
@@ -17,13 +15,11 @@ use howdah_member::dcs::{Document, Expect, Freshness, Write};
 use howdah_peers::API_KEY_HEADER;
 use howdah_peers::key_file::KnownCallers;
 use howdah_support::clock;
-use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::Api;
 use super::access::{equal_in_constant_time, is_host_of_any};
-use super::actions::Answer;
 use super::routes::Audience;
 
 /// The timeout for reading the store before a caller is refused. Members wait two seconds for most answers.
@@ -46,11 +42,6 @@ fn carries(headers: &HeaderMap, key: Option<&ApiKey>) -> bool {
     key.is_some_and(|key| {
         sent.any(|it| equal_in_constant_time(it.as_bytes(), key.expose().as_bytes()))
     })
-}
-
-/// `GET /store_token` (not in Patroni): a node of the embedded store asks this to recognise a member behind NAT.
-pub(super) async fn store_token(State(api): State<Arc<Api>>) -> Answer {
-    Ok(api.json(&json!({"digest": api.store()?.token_digest()})))
 }
 
 impl Api {

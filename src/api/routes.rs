@@ -9,8 +9,8 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 
 use self::Audience::{Anyone, Members, Operators};
 use super::{
-    Api, actions, activity, backups, callers, dashboard, declared, dynamic, explain, extraction,
-    guard, lifeline, members_lease, moving, overview, prewarm, production, replication, routing,
+    Api, actions, activity, backups, dashboard, declared, dynamic, explain, extraction, guard,
+    lifeline, members_lease, moving, overview, prewarm, production, replication, routing,
     superuser, unsupported, upgrade,
 };
 
@@ -43,7 +43,7 @@ const ROUTES: &[(&str, &str, Audience, Handler)] = &[
     ("GET", "ui", Anyone, |it| on(it, dashboard::get)),
     ("GET", "router", Anyone, |it| on(it, routing::get)),
     ("GET", "store_token", Anyone, |it| {
-        on(it, callers::store_token)
+        on(it, actions::store_token)
     }),
     ("PATCH", "config", Operators, |it| on(it, dynamic::patch)),
     ("PUT", "config", Operators, |it| on(it, dynamic::put)),

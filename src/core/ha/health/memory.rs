@@ -32,7 +32,17 @@ pub(in crate::ha) struct HealthMemory {
     pub(super) has_relapsed: bool,
     /// When this crashed primary gave up the key, because a failover is sooner than its recovery.
     pub(super) made_way_at: Option<Moment>,
-    pub(super) sorting: super::sorting::SortingMemory,
+    pub(super) sorting: SortingMemory,
+}
+
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct SortingMemory {
+    /// A switchover or failover request has let this member lead.
+    pub(super) was_chosen: bool,
+    /// Since when this leader has been missorted.
+    pub(super) since: Option<Moment>,
+    /// This leader keeps the key, and rebuilds the indexes.
+    pub(super) rebuilds: bool,
 }
 
 /// The time that clients have lost, less the time in which they were served since (`availability`).

@@ -5,26 +5,17 @@
 
 use std::time::Duration;
 
+use super::memory::SortingMemory;
 use crate::cluster::Cluster;
 use crate::ha::decision::{Step, Why};
 use crate::ha::observation::{PeerAnswer, Position};
 use crate::ha::planned::switchover;
 use crate::ha::turn::{Choice, PASS, Turn};
-use crate::types::{MemberName, Moment};
+use crate::types::MemberName;
 
 /// How long a member with the order of the indexes may take to follow a new leader.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_MILLIS: u64 = 300;
-
-#[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct SortingMemory {
-    /// A switchover or failover request has let this member lead.
-    was_chosen: bool,
-    /// Since when this leader has been missorted.
-    since: Option<Moment>,
-    /// This leader keeps the key, and rebuilds the indexes.
-    pub(super) rebuilds: bool,
-}
 
 /// Updates the memory with the observation.
 pub(in crate::ha) fn note(turn: &mut Turn<'_>) {

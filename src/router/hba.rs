@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,13 +112,19 @@ pub async fn publish_loaded_rules(config: Arc<Config>, settings: watch::Receiver
         &config.router.replica_listen,
         &config.pooler.listen,
     ];
-    let mut asker = None;
+    let (mut asker, mut first_seen) = (None, (0, 0));
     while listeners.iter().any(|it| it.is_some()) {
         tokio::time::sleep_until(clock::beat(ASK_INTERVAL)).await;
         let Some(files) = Files::fetch(&config).await else {
             continue;
         };
-        let is_known = files.changed_at <= files.started_at || files.is_confirmed();
+        if first_seen.0 != files.started_at {
+            first_seen = (files.started_at, files.changed_at);
+        }
+        // After the clock was set back, a changed file looks older than the server.
+        let is_from_start =
+            files.changed_at <= files.started_at && files.changed_at == first_seen.1;
+        let is_known = is_from_start || files.is_confirmed();
         if is_known && !Listing::of_text(&files.rules).is_indirect() {
             asker = None;
             continue;
@@ -160,8 +166,9 @@ impl Asker {
         let row = session.query_one(RELOADED_AT, &[]).await?;
         let (reloaded_at, in_use): (i64, &str) = (row.try_get(0)?, row.try_get(1)?);
         // A new `hba_file` counts only after a restart, and the file may have been changed again since it was read.
-        let is_loaded = reloaded_at > files.changed_at
-            && changed_at(&tokio::fs::metadata(in_use).await?) == files.changed_at;
+        let is_loaded = changed_at(&tokio::fs::metadata(in_use).await?) == files.changed_at
+            && (reloaded_at > files.changed_at
+                || reloaded_at + clock_lead(&file).await? > files.changed_at);
         let mut answer = files
             .answer
             .clone()
@@ -181,6 +188,17 @@ impl Asker {
         }
         Ok(Asker { session, listed_at })
     }
+}
+
+/// By how many microseconds the clock of this file's volume is ahead, as that of a file server can be. A rule would otherwise seem newer than the reload
+/// that followed it.
+async fn clock_lead(file: &Path) -> anyhow::Result<i64> {
+    let probe = file.with_extension("clock");
+    tokio::fs::write(&probe, "").await?;
+    let stamped = changed_at(&tokio::fs::metadata(&probe).await?);
+    let now = (clock::wall().0 + 1) * 1000;
+    tokio::fs::remove_file(&probe).await?;
+    Ok((stamped - now).max(0))
 }
 
 fn micros(seconds: i64, nanos: i64) -> i64 {

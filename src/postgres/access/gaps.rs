@@ -62,7 +62,10 @@ impl Gaps {
                         if let Some(Denial::MayBeRejected(line)) = denial {
                             gaps.broken.insert(line);
                         }
-                        if routed.is_empty() && !login.is_replication && rule.from == Hosts::Some {
+                        if routed.is_empty()
+                            && !access.is_for_members(rule)
+                            && rule.from == Hosts::Some
+                        {
                             gaps.unreachable.insert(rule.line);
                         }
                     }
@@ -180,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_rule_is_named_if_nothing_admits_its_clients_from_the_routers_address() {
-        let unreachable = |last| {
+        let unreachable = |last: &str| {
             let text = format!("host app report 192.0.2.0/24 md5; {last}");
             Vec::from_iter(Gaps::of(&access(&text), true).unreachable)
         };
@@ -190,6 +193,10 @@ mod tests {
             [1]
         );
         assert_eq!(unreachable("host all all all md5"), [0; 0]);
+        let replication =
+            |role| format!("host replication {role} 192.0.2.7/32 md5; host all all all md5");
+        assert_eq!(unreachable(&replication("copier")), [2]);
+        assert_eq!(unreachable(&replication("replicator")), [0; 0]);
         assert_eq!(unreachable("host all report 10.0.0.0/8 md5"), [0; 0]);
     }
 }

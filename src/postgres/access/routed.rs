@@ -117,7 +117,7 @@ impl RoutedAccess {
         (!needs_no_rule).then_some(Denial::NoRule)
     }
 
-    fn is_for_members(&self, rule: &Rule) -> bool {
+    pub(super) fn is_for_members(&self, rule: &Rule) -> bool {
         let role = self.replication_role.clone().map(Name::Exactly);
         rule.is_only_for_replication() && rule.users == role.as_slice()
     }

@@ -180,7 +180,7 @@ pub fn advice(facts: &Facts) -> Vec<String> {
     if (facts.ports.has_router || facts.ports.pooler.is_some()) && !bypassed.is_empty() {
         lines.push(format!(
             "an address rule in pg_hba.conf admits no client of this member's router or pooler, because those arrive from the member's address ({}). \
-             Let such clients use a router on their own host or PostgreSQL's port, or write `all` as the address and use a firewall",
+             Add the same rule for the members' addresses, or let such clients use PostgreSQL's port",
             bypassed.join(", ")
         ));
     }

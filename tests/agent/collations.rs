@@ -244,3 +244,22 @@ fn indexes_that_an_earlier_rebuild_may_have_missed_are_rebuilt_once() {
     );
     assert_eq!(files(node), after);
 }
+
+#[test]
+fn a_rebuild_that_needs_a_lock_is_not_kept_out_by_autovacuum() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    cluster.configure(r#"{"postgresql": {"parameters": {"autovacuum_naptime": "1s"}}}"#);
+    node.query(
+        "CREATE TABLE shelves (name text COLLATE \"en-x-icu\", EXCLUDE (name WITH =)) WITH (autovacuum_vacuum_cost_delay = 100, autovacuum_vacuum_cost_limit = 1);
+        INSERT INTO shelves SELECT md5(n::text) FROM generate_series(1, 30000) AS n",
+    );
+    wait_until("autovacuum has locked the table", TIMEOUT, || {
+        node.query("SELECT count(*) FROM pg_locks WHERE relation = 'shelves'::regclass") == "1"
+    });
+    let file = || node.query("SELECT pg_relation_filenode('shelves_name_excl')");
+    let before = file();
+    node.query("UPDATE pg_collation SET collversion = '1.0' WHERE collname = 'en-x-icu'");
+    ctl(node, &["reindex"]).unwrap();
+    assert_ne!(file(), before);
+}

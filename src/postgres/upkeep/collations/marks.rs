@@ -65,7 +65,7 @@ pub fn note_start(data_dir: &Path, is_foreign_data: bool) -> io::Result<()> {
     }
 }
 
-/// Notes that this system sorts as the indexes do. It is known by the C library and by PostgreSQL's program, which is linked to one release of ICU.
+/// Notes that this system sorts as the indexes do. It is known by the C library, its locales and PostgreSQL's program, which is linked to one release of ICU.
 pub fn note_system(settings: &Settings) -> io::Result<()> {
     let maps = Process::myself().and_then(|it| it.maps());
     let library = maps.into_iter().flatten().find_map(|it| match it.pathname {
@@ -78,8 +78,9 @@ pub fn note_system(settings: &Settings) -> io::Result<()> {
         _ => None,
     });
     let program = PathBuf::from(settings.tool("postgres").as_std().get_program());
-    let system =
-        Vec::from_iter(library.iter().chain([&program]).filter_map(|it| stamp(it))).join("\n");
+    let locales = ["/usr/lib/locale", "/usr/lib/locale/locale-archive"].map(PathBuf::from);
+    let files = library.iter().chain([&program]).chain(&locales);
+    let system = Vec::from_iter(files.filter_map(|it| stamp(it))).join("\n");
     let file = system_file(&settings.data_dir);
     match fs::read_to_string(&file).is_ok_and(|it| it == system) {
         true => Ok(()),

@@ -13,8 +13,14 @@ use crate::Settings;
 use crate::sql::session_settings::{FIXED_PATH_SQL, PATH_FOR_EXTENSIONS};
 use crate::sql::{Session, SqlError, Target};
 
-/// How long a rebuild waits for an exclusive lock. Every later query of that table waits behind it.
-const LOCK_TIMEOUT: &str = "200ms";
+/// Limits the wait for an exclusive lock, because every later query of that table waits behind it. PostgreSQL cancels an autovacuum that is in the way
+/// only after `deadlock_timeout`.
+const SHORT_WAIT_SQL: &str = "SET lock_timeout = '200ms'; SET deadlock_timeout = '20ms'";
+/// The same while no router sends clients. They would get wrong results from an index that is left out.
+const LONG_WAIT_SQL: &str = "SET lock_timeout = '2s'; SET deadlock_timeout = '20ms'";
+/// PostgreSQL never cancels an autovacuum that prevents a wraparound. It starts again by itself.
+const CANCEL_AUTOVACUUM_SQL: &str = "SELECT pg_cancel_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
+    WHERE backend_type = 'autovacuum worker' AND datname = current_database() AND relation = (SELECT indrelid FROM pg_index WHERE indexrelid = $1)";
 /// How often an index whose table is in use is tried in one rebuild, and the pause before each further attempt.
 const ATTEMPTS: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -282,19 +288,23 @@ impl Rebuilder<'_> {
 
     async fn run(&self, index: &Object, path: &str) -> Result<(), SqlError> {
         // A concurrent rebuild waits for older transactions, and holds up no query meanwhile.
-        let limit = if self.is_concurrent(index) {
-            "0"
-        } else {
-            LOCK_TIMEOUT
+        let wait = match self.occasion {
+            _ if self.is_concurrent(index) => "SET lock_timeout = 0",
+            Occasion::BeforeClients => LONG_WAIT_SQL,
+            Occasion::Request | Occasion::Unasked => SHORT_WAIT_SQL,
         };
-        self.session
-            .execute(&format!(
-                "SET lock_timeout = '{limit}'; SET search_path = {path}"
-            ))
-            .await?;
+        if self.occasion == Occasion::BeforeClients && self.version.at_least(10) {
+            (self.session.query(CANCEL_AUTOVACUUM_SQL, &[&index.oid])).await?;
+        }
+        (self
+            .session
+            .execute(&format!("{wait}; SET search_path = {path}")))
+        .await?;
         let ended = self.session.execute(&self.statement(index)).await;
         self.session
-            .execute(&format!("RESET lock_timeout; {FIXED_PATH_SQL}"))
+            .execute(&format!(
+                "RESET lock_timeout; RESET deadlock_timeout; {FIXED_PATH_SQL}"
+            ))
             .await?;
         if ended.is_err() {
             remove_unfinished(self.session, index).await;

@@ -333,8 +333,8 @@ impl Preparation {
         let trial = work.join("configuration");
         disk::create_all(&trial)?;
         let new = self.new_settings(trial.clone());
-        let known = introspect::known_names(&new).await?;
         let old = &self.settings;
+        let known = user_files::known_names(old, &new).await?;
         let gone = user_files::copy(&old.data_dir, &trial, &old.config_base_name, &known)?;
         let tried = introspect::value_by_files(&new, "port").await;
         remove(&trial, Removal::Scratch)?;
@@ -413,7 +413,7 @@ impl Prepared {
     pub async fn link(&self, settings: &Settings) -> Result<Vec<String>, UpgradeError> {
         self.run(settings, "--link").await?;
         let new = self.with_new_programs(settings);
-        let known = introspect::known_names(&new).await?;
+        let known = user_files::known_names(settings, &new).await?;
         let place = Replacement::Upgrade.staging_path(&settings.data_dir);
         let base = &settings.config_base_name;
         let gone = user_files::copy(&settings.data_dir, &place, base, &known)?;

@@ -81,6 +81,8 @@ fn clients_miss_a_moment_and_no_data() {
     let leader = cluster.primary();
     let before = sql(leader, CHECKSUM);
     sql(leader, "alter system set old_snapshot_threshold = -1");
+    // Both versions have this setting, and neither lists it.
+    sql(leader, "alter system set jit_tuple_deforming = off");
     // `pg_upgrade --check` does not detect that this view uses a removed column.
     sql(
         leader,
@@ -90,6 +92,7 @@ fn clients_miss_a_moment_and_no_data() {
     assert!(refused.contains("but not of 18"), "{refused}");
     let checked = upgrade(leader, &["17", "--check"]).unwrap_err();
     assert!(checked.contains("old_snapshot_threshold"), "{checked}");
+    assert!(!checked.contains("jit_tuple_deforming"), "{checked}");
     assert!(
         checked.contains("column pg_stat_bgwriter.buffers_backend does not exist"),
         "{checked}"

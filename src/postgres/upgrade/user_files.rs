@@ -5,8 +5,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use howdah_config::server_files;
+
+use crate::Settings;
 use crate::directory::disk;
+use crate::files::params::Parameters;
 use crate::files::write::FileError;
+use crate::files::{introspect, validate};
+use crate::process::binaries::ToolError;
 
 /// Files that are not copied, because they belong to the old server or describe its current state.
 const EXCLUDED_FILES: [&str; 8] = [
@@ -19,6 +25,26 @@ const EXCLUDED_FILES: [&str; 8] = [
     "postmaster.pid",
     "tablespace_map",
 ];
+
+/// The lower-case names of the `new` version's settings. It hides some, such as the developer options, so it is asked about those in the `old` files.
+pub(crate) async fn known_names(
+    old: &Settings,
+    new: &Settings,
+) -> Result<BTreeSet<String>, ToolError> {
+    let mut known = introspect::known_names(new).await?;
+    let files = [old.config_file(), old.data_dir.join("postgresql.auto.conf")];
+    let statements = Vec::from_iter(files.iter().flat_map(|it| server_files::read(it)));
+    let unlisted = statements
+        .iter()
+        .filter(|it| !known.contains(&it.name.to_ascii_lowercase()));
+    let unlisted = Parameters::from_iter(unlisted.map(|it| (it.name.as_str(), it.value.as_str())));
+    let refused = validate::refused(new, &unlisted).await?;
+    let accepted = unlisted
+        .iter()
+        .filter(|(name, _)| !refused.contains_key(*name));
+    known.extend(accepted.map(|(name, _)| name.to_ascii_lowercase()));
+    Ok(known)
+}
 
 /// Copies the files, and returns the settings that were left out, each with its file. `base` is the prefix of the server's own configuration file
 /// names. `known` has the lower-case names of the new major version's settings.

@@ -83,6 +83,8 @@ pub struct Rule {
     pub networks: Option<Vec<Network>>,
     /// The rule names a host. PostgreSQL also requires a reverse lookup to agree, so it may match fewer addresses than `networks`.
     pub names_host: bool,
+    /// The server has yet to say what the rule stands for, so nobody is admitted whom it might concern.
+    pub is_pending: bool,
     pub method: Method,
 }
 

@@ -29,6 +29,7 @@ pub(super) struct Files {
     pub(super) changed_at: i64,
     /// When the server was last started, in the same form.
     pub(super) started_at: i64,
+    is_running: bool,
     /// The content of [`ANSWER_FILE`].
     answer: Option<(i64, Listing)>,
 }
@@ -37,6 +38,8 @@ pub(super) struct Files {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Loaded {
     pub(super) listing: Listing,
+    /// The text of pg_hba.conf that they come from, if it is known.
+    text: Option<String>,
     /// The [`Files::started_at`] of that server.
     started_at: i64,
 }
@@ -61,6 +64,7 @@ impl Files {
         let rules = String::from_utf8_lossy(&std::fs::read(&file).ok()?).into_owned();
         let answer = std::fs::read(answer_file(config)).ok();
         Some(Files {
+            is_running: data_dir.join("postmaster.pid").exists(),
             answer: answer.and_then(|it| serde_json::from_slice(&it).ok()),
             settings,
             rules,
@@ -84,19 +88,25 @@ impl Files {
             .is_some_and(|it| it.0 == self.changed_at)
     }
 
-    /// The rules in force. A server keeps its `previous` ones until it has loaded a changed file.
+    /// The rules in force. A running server keeps its `previous` ones until it has loaded a changed file. One that is down will start with the file.
     pub(super) fn loaded(&self, previous: Option<Loaded>) -> Loaded {
-        let previous = previous.filter(|it| it.started_at == self.started_at);
-        let listing = match (&self.answer, previous) {
-            (Some((at, answer)), _) if *at == self.changed_at || *at > self.started_at => {
-                answer.clone()
-            }
-            (_, Some(previous)) => previous.listing,
-            _ => Listing::of_text(&self.rules),
-        };
-        Loaded {
-            listing,
+        let loaded = |listing: &Listing, text: Option<&String>| Loaded {
+            listing: listing.clone(),
+            text: text.cloned(),
             started_at: self.started_at,
+        };
+        match (&self.answer, &previous) {
+            (Some((at, answer)), _) if *at == self.changed_at => loaded(answer, Some(&self.rules)),
+            (Some((at, answer)), _) if self.is_running && *at > self.started_at => {
+                loaded(answer, None)
+            }
+            (_, Some(it))
+                if it.text.as_ref() == Some(&self.rules)
+                    || self.is_running && it.started_at == self.started_at =>
+            {
+                loaded(&it.listing, it.text.as_ref())
+            }
+            _ => loaded(&Listing::of_text(&self.rules), Some(&self.rules)),
         }
     }
 }

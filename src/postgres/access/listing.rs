@@ -81,7 +81,7 @@ fn is_indirect(item: &str) -> bool {
 impl Row {
     fn of_fields(line: usize, fields: &[String]) -> Option<Row> {
         // An included file may have any rule.
-        let unknown = ["host", "@file,replication", "@file", ".unknown", "md5"].map(str::to_owned);
+        let unknown = ["host", "@file,replication", "@file", "unknown", "md5"].map(str::to_owned);
         let includes = fields.first()?.starts_with("include");
         let it = HostRule::of(if includes { &unknown } else { fields })?;
         let list = |text| hba::items(text).map(str::to_owned).collect();
@@ -235,7 +235,7 @@ impl Listing {
         };
         let address = row.address.as_deref().unwrap_or_default();
         let mask = row.netmask.as_deref().and_then(|it| it.parse().ok());
-        let rule = Rule {
+        let mut rule = Rule {
             line: row.line_number as usize,
             plain,
             tls,
@@ -250,8 +250,13 @@ impl Listing {
             from: hosts(address, mask),
             networks: self.networks(address, mask),
             names_host: row.host_name().is_some(),
+            is_pending: false,
             method: row.method(),
         };
+        // No answer will ever list the addresses of a suffix.
+        let is_unresolved = rule.networks.is_none() && rule.names_host && !address.starts_with('.');
+        rule.is_pending = is_unresolved
+            || (rule.databases.iter().chain(&rule.users)).any(|it| *it == Name::Unknown);
         let is_same_role = row
             .database
             .iter()

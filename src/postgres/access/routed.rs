@@ -16,6 +16,8 @@ pub enum Denial {
     Rejected(usize),
     /// This line rejects some roles of the address, and encryption hides the client's.
     MayBeRejected(usize),
+    /// This line may concern the client, and the server has not expanded it yet.
+    Pending(usize),
     /// The server would apply this line, which is for the router's address and asks for less.
     Borrowed(usize),
 }
@@ -61,7 +63,7 @@ impl RoutedAccess {
             let (covers, mut own) = (rule.covers(client), self.own.iter());
             match self.own.is_empty() {
                 true => covers == Some(true) && !rule.rejects(),
-                false => own.all(|it| rule.covers(*it) == covers),
+                false => covers.is_some() && own.all(|it| rule.covers(*it) == covers),
             }
         })
     }
@@ -99,6 +101,9 @@ impl RoutedAccess {
             match rule.method {
                 // No client has that certificate, so the rule must not open the router to every address.
                 Method::MembersCertificate => {}
+                _ if rule.is_pending && matches.contains(&None) && !needs_no_rule => {
+                    return Some(Denial::Pending(rule.line));
+                }
                 Method::Reject if matches.contains(&None) => {}
                 // The server applies this rule itself, and sees the role.
                 Method::Reject if covers_router && (is_partial || needs_no_rule) => {
@@ -159,7 +164,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_client_is_refused_as_the_server_would_refuse_its_address() {
-        use Denial::{MayBeRejected, NoRule, Rejected};
+        use Denial::{MayBeRejected, NoRule, Pending, Rejected};
         let all = "host all all all md5";
         #[rustfmt::skip]
         let cases = [
@@ -172,6 +177,8 @@ pub(super) mod tests {
             (format!("host shop app 10.0.0.0/8 md5; host all all 10.0.7.7/32 reject; {all}"), None, None),
             (format!("host replication copier all md5; host all all 10.0.7.7/32 reject; {all}"), Some(Rejected(2)), None),
             (format!("host replication replicator all md5; host all all 10.0.7.7/32 reject; {all}"), Some(Rejected(2)), Some(Rejected(2))),
+            (format!("include more.conf; {all}"), Some(Pending(1)), Some(Pending(1))),
+            (format!("host all all 10.0.0.0/8 md5; host all all app.example.com md5; {all}"), None, None),
             ("host all all 10.0.0.0/24 md5".to_owned(), Some(NoRule), Some(NoRule)),
             ("host all all 10.0.0.0/24 md5; host all all all reject".to_owned(), Some(Rejected(2)), Some(Rejected(2))),
             ("hostssl all postgres all cert map=howdah_certificates; host all postgres all reject; host all all 10.0.0.1/32 md5".to_owned(), Some(NoRule), Some(NoRule)),

@@ -95,6 +95,9 @@ fn explanation(client: IpAddr, login: Option<&Login>, denial: Denial) -> String 
         Denial::Borrowed(line) => format!(
             "PostgreSQL would apply line {line} of pg_hba.conf, which is for this member's address and has another method than the client's rule; give both the same method"
         ),
+        Denial::Pending(line) => format!(
+            "only PostgreSQL can tell whom line {line} of pg_hba.conf admits, and it has not answered on this member yet; use another member until it runs"
+        ),
         Denial::NoRule => {
             let kind = if login.is_some() { "host" } else { "hostssl" };
             let database = match login {

@@ -78,13 +78,15 @@ impl Translation {
                 break;
             }
             let lists = [&rule.databases, &rule.users];
-            let is_known =
-                rule.networks.is_some() && !lists.iter().any(|it| it.contains(&Name::Unknown));
-            if !is_known || rule.names_host {
+            let is_known = rule.networks.is_some() && !rule.is_pending;
+            if !rule.is_pending && (!is_known || rule.names_host) {
                 lost.insert(rule.line);
             }
-            // An unknown rule must lock nobody out, so a refusal is left out and anything else is taken to match.
-            if lists.iter().any(|it| it.is_empty()) || !is_known && setup.refuses(rule) {
+            // A rule for a suffix must lock nobody out for good, so a refusal is left out and anything else is taken to match.
+            let refuses = setup.refuses(rule) || rule.is_pending && !setup.is_only_way;
+            if lists.iter().any(|it| it.is_empty())
+                || !is_known && refuses && (!rule.is_pending || setup.is_only_way)
+            {
                 continue;
             }
             let kind = match (rule.plain, rule.tls) {
@@ -95,11 +97,7 @@ impl Translation {
             let networks = rule.networks.as_ref().map_or(anywhere.to_vec(), |all| {
                 all.iter().map(ToString::to_string).collect()
             });
-            let method = if setup.refuses(rule) {
-                "reject"
-            } else {
-                method
-            };
+            let method = if refuses { "reject" } else { method };
             write(
                 kind,
                 &lists.map(|it| names(it)).join(" "),
@@ -212,6 +210,12 @@ mod tests {
             ]
         );
         assert_eq!(lost, [1, 2]);
-        assert_eq!(translated("include more.conf", false).unwrap().2, [1]);
+        let (lines, ..) =
+            translated("host all app 10.0.0.0/8 md5\ninclude more.conf", false).unwrap();
+        assert_eq!(
+            lines,
+            [r#"host all "app" 10.0.0.0/8 md5"#],
+            "the rest is refused"
+        );
     }
 }

@@ -392,3 +392,41 @@ fn a_file_counts_only_once_the_server_has_loaded_it() {
     reload(node, others);
     await_admitted([yes, no, yes]);
 }
+
+#[test]
+fn a_member_whose_server_is_down_follows_the_file_and_admits_nobody_on_a_guess() {
+    let (cluster, _) = start(false);
+    let node = &cluster.nodes[0];
+    reload(node, "host all all 10.9.0.0/16 md5\n");
+    let is_admitted = || in_runtime(ask(CLIENTS[1], 5000, None, LOGINS[0])) == Answer::Password;
+    crate::cluster::wait_until("the client is admitted", FOLLOW_TIMEOUT, is_admitted);
+    node.query("ALTER SYSTEM SET shared_preload_libraries = missing");
+    ctl(node, &["restart", "demo", "--force", "--timeout", "2"]).ok();
+    node.await_log("could not access file \"missing\"");
+    for (rule, reason) in [
+        (
+            "host all all 10.9.1.0/24 reject",
+            "line 4 of pg_hba.conf rejects",
+        ),
+        (
+            "host all all app.invalid md5",
+            "whom line 4 of pg_hba.conf admits",
+        ),
+    ] {
+        std::fs::write(
+            node.data().join("pg_hba.conf"),
+            format!("{OWN_RULES}{rule}\n"),
+        )
+        .unwrap();
+        crate::cluster::wait_until("the router gives its reason", FOLLOW_TIMEOUT, || {
+            let asking = async {
+                tokio::time::timeout(
+                    Duration::from_secs(1),
+                    ask(CLIENTS[1], 5000, None, LOGINS[0]),
+                )
+                .await
+            };
+            in_runtime(asking) == Ok(Answer::Refused) && node.log().contains(reason)
+        });
+    }
+}

@@ -65,7 +65,7 @@ pub(crate) const STRANGER: Refused = Refused(
 /// The refusal of a password that no PostgreSQL can confirm.
 pub(crate) const UNCHECKED: Refused = Refused(
     503,
-    "The password cannot be checked, because neither the leader's PostgreSQL nor this member's answers. \
+    "The password cannot be checked, because no member's PostgreSQL answers. \
      Try again, or run patronictl on a member. PATRONI_RESTAPI_USERNAME and PATRONI_RESTAPI_PASSWORD work without PostgreSQL",
 );
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use futures_util::future::join_all;
 use howdah_config::BasicAuth;
 use howdah_support::clock;
 use howdah_view::node::Command;
@@ -28,25 +29,32 @@ impl Api {
         };
         // Guesses must not use up the server's connections.
         let _turn = self.password_checks.lock().await;
-        match self.leader_accepts(&credentials).await {
-            None => self.server_accepts(credentials).await,
+        // The leader comes first, because a standby may not have replayed the last change.
+        if let Some(verdict) = self.members_accept(&credentials, true).await {
+            return Some(verdict);
+        }
+        match self.server_accepts(credentials.clone()).await {
+            None => self.members_accept(&credentials, false).await,
             verdict => verdict,
         }
     }
 
-    /// Asks the leader, because this member's PostgreSQL may be down, or may not have replayed the last change.
-    async fn leader_accepts(&self, credentials: &BasicAuth) -> Option<bool> {
+    /// Asks the leader, or else the other standbys. All that answer must accept the password.
+    async fn members_accept(&self, credentials: &BasicAuth, of_leader: bool) -> Option<bool> {
         let view = self.view();
         let cluster = view.current_cluster(clock::now())?;
-        let leader = cluster.leader_member().filter(|it| it.name != view.name)?;
+        let leader = cluster.leader_member().map(|it| &it.name);
         let body = json!({"header": credentials.header()}).to_string();
-        let (client, url) = (
-            self.peers(cluster).member(&leader.name),
-            leader.api_url.as_ref()?,
-        );
-        let asking = client.call(Method::POST, url, "superuser", Some(&body), CHECK_TIMEOUT);
-        let answer = asking.await.ok().filter(|it| it.status == 200)?;
-        serde_json::from_str(&answer.body).ok()
+        let asked = (cluster.members.values())
+            .filter(|it| it.name != view.name && (leader == Some(&it.name)) == of_leader);
+        let answers = asked.map(async |member| {
+            let client = self.peers(cluster).member(&member.name);
+            let url = member.api_url.as_ref()?;
+            let asking = client.call(Method::POST, url, "superuser", Some(&body), CHECK_TIMEOUT);
+            let answer = asking.await.ok().filter(|it| it.status == 200)?;
+            serde_json::from_str::<bool>(&answer.body).ok()
+        });
+        join_all(answers).await.into_iter().flatten().min()
     }
 
     async fn server_accepts(&self, credentials: BasicAuth) -> Option<bool> {

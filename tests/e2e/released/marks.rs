@@ -14,6 +14,8 @@ const LAST_BACKUP: &str = "20270109-192403F_20270109-193924I";
 /// The members' variables, with this password for `shop` and this group for `reports`.
 pub(super) fn variables(password: &str, group: &str) -> Vec<String> {
     let fixed = [
+        // The stored backups are old, so a scheduled one would be due at once.
+        "PATRONI_BACKUP_SCHEDULE=off",
         "PGBACKREST_REPO2_TYPE=posix",
         "PGBACKREST_REPO2_PATH=/backups/offsite",
         "PATRONI_APPLICATION_USERNAME=app",

@@ -30,7 +30,8 @@ use super::super::transport::{Arrival, Connection, Introduction, Token, dial_bac
 use super::super::{first_password, fork};
 use super::Node;
 
-const REFUSAL: &str = "without a password, the store admits only its nodes and the members that it knows. A router, patronictl on another host and a new member need PATRONI_RAFT_PASSWORD: set it on the nodes and here. For a new node, run `patronictl voters add ADDRESS`";
+/// A caller shows only the first 200 characters.
+const REFUSAL: &str = "without a password, the store admits only its nodes and known members. A router, patronictl elsewhere or a new member needs PATRONI_RAFT_PASSWORD. For a new node, run `patronictl voters add ADDRESS`";
 /// How many addresses of strangers are kept for `patronictl check`.
 const MAX_STRANGERS: usize = 16;
 /// How long a store that has no record of its members stays open after the first of them has called.

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::cluster::{Cluster, Node};
 use crate::network::{ip, leave_the_network};
-use crate::pooler::{client_of, in_runtime, prepare_with_defaults};
+use crate::pooler::{self, client_of, in_runtime, prepare_with_defaults};
 use crate::pooler_tls::{SSL_REQUEST, issue};
 use crate::port::free_port;
 use crate::restore::ctl;
@@ -248,6 +248,8 @@ async fn compare(lines: &[Line], truth: &Truth, tls: Option<&TlsConnector>) -> C
 }
 
 fn start(has_tls: bool) -> (Cluster, Option<TlsConnector>) {
+    // The first call may download PgBouncer.
+    pooler::program();
     leave_the_network();
     ip("link add near type veth peer name far");
     ip(&format!("address add {MEMBER}/24 dev near"));

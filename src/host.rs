@@ -82,7 +82,7 @@ struct Host {
     signals: Signals,
     /// Is notified when the listed members show that this member must stop.
     contradicted: std::rc::Rc<tokio::sync::Notify>,
-    frozen_commits: leadership::frozen_commits::FrozenCommits,
+    frozen_commits: Option<leadership::frozen_commits::FrozenCommits>,
 
     /// The Citus task, or `None` if Citus is not configured.
     citus: Option<tasks::citus::Citus>,

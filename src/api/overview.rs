@@ -46,6 +46,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, RawQuery(query): RawQuery) 
         scope: view.scope.clone(),
         told_by: view.name.to_string(),
         state: None,
+        needs_standby: view.settings.needs_standby,
         members: vec![own_presence(&view)],
     })
 }
@@ -97,6 +98,7 @@ impl Api {
             scope: view.scope.clone(),
             told_by: view.name.to_string(),
             state: findings.state(),
+            needs_standby: findings.needs_standby,
             members,
         }
     }

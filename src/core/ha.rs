@@ -40,7 +40,7 @@ pub use history::waypoint::{
 pub use memory::Memory;
 pub use observation::Observation;
 pub use permit::{Ground, Permit};
-pub use sync::listed_standbys;
+pub use sync::{listed_standbys, waiting_commits};
 pub use writing::consent::{
     FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
 };

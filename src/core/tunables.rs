@@ -90,7 +90,7 @@ declare! {
     primary_race_backoff: Duration = Seconds(0);
     /// Keep the primary while the store is down and all members agree.
     failsafe_mode: bool = Switch(false);
-    /// Block commits on a primary that can reach neither the store nor any failover candidate.
+    /// Block commits on a primary that can reach neither the store nor any failover candidate, and freeze sessions whose commits wait for a stalled standby.
     isolation_hold: bool = Switch(true);
     /// Replace a leader before its lease expires if its container has exited or, in the synchronous modes, if it is unresponsive.
     /// Without a synchronous mode that can lose commits, so there it is off unless you set it or `silence_failover_timeout`.

@@ -14,6 +14,7 @@ use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use super::calls::{call, leader_first};
+use super::last_standby::Stopping;
 use super::leader::{in_an_hour, leader_role};
 use super::members::{local_time, names_of};
 use super::rolling::Rolling;
@@ -376,6 +377,8 @@ impl Session<'_> {
             let chosen = rand::random_range(0..members.len());
             members = vec![members.swap_remove(chosen)];
         }
+        self.warn_of_last_standby((&target, &view), &members, Stopping::InTurn)
+            .await;
         match &schedule {
             None => self.confirm_members(&members, "restart", force)?,
             Some(at) if !force => {
@@ -473,6 +476,8 @@ impl Session<'_> {
         let view = target.load().await?;
         let peers = target.peers(view.system_ids())?;
         let members = self.select(&target, &view, selection, None, "reinitialize")?;
+        self.warn_of_last_standby((&target, &view), &members, Stopping::Together)
+            .await;
         self.confirm_members(&members, "reinitialize", selection.force)?;
         let mut refused = false;
         let mut started: Vec<Member> = Vec::new();

@@ -16,6 +16,7 @@ mod dynamic;
 mod explain;
 mod help;
 mod interrupt;
+mod last_standby;
 mod leader;
 mod members;
 mod moving;

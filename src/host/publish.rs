@@ -265,7 +265,7 @@ impl Host {
                 Synchronous::Priority { .. } => SynchronousMode::On,
                 Synchronous::Quorum { .. } => SynchronousMode::Quorum,
             },
-            needs_standby: agent.settings.needs_standby(),
+            needs_standby: agent.memory.requires_standby(),
             failsafe_mode: agent.settings.failsafe_mode,
             primary_when_writable: self.loaded.config.restapi.primary_when_writable,
             maximum_lag_on_failover: agent.settings.maximum_lag_on_failover,

@@ -55,6 +55,7 @@ pub(super) fn core_settings(
             .flat_map(|it| (it.members.iter()).filter(|host| Some(*host) != it.own_host.as_ref()))
             .cloned()
             .collect(),
+        is_production: config.production.is_some(),
         site: config.site.clone(),
         cross_site: dynamic.synchronous_cross_site,
 

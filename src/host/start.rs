@@ -573,7 +573,7 @@ fn assemble(parts: Parts, joined: Joined) -> (Agent, Host, CommandReceiver, Cont
         reload_requested: false,
         signals,
         contradicted: joined.contradicted,
-        frozen_commits: leadership::frozen_commits::FrozenCommits::default(),
+        frozen_commits: None,
         citus: tasks.citus,
         custody: tasks.custody,
         membership: tasks.membership,

@@ -23,6 +23,9 @@ pub struct Overview {
     pub told_by: String,
     /// `None` if too little is known, or if the cluster's only member is well.
     pub state: Option<State>,
+    /// Commits wait while no standby is there.
+    #[serde(default)]
+    pub needs_standby: bool,
     /// The members that are in the store or in the configuration, by name.
     pub members: Vec<Presence>,
 }

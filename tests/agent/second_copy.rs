@@ -1,6 +1,9 @@
 //! A production cluster of three acknowledges no commit that only its primary has, unless its operator has asked for that.
 
+use std::time::Duration;
+
 use howdah_config::cluster_secret::ClusterSecret;
+use howdah_support::clock;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::best_copy::{ALL, app, await_leader, await_rows, insert, prepare, start};
@@ -133,48 +136,77 @@ fn a_cluster_with_one_possible_standby_goes_on_without_it() {
     resume(receivers);
 }
 
-#[test]
-fn reinitializing_the_last_standby_stops_no_commits() {
-    let (mut cluster, [leader, a, b]) = start();
-    cluster.nodes[a].kill();
-    let (primary, last) = (
-        &cluster.nodes[leader],
-        &cluster.nodes[b].environment["PATRONI_NAME"],
-    );
+/// Cuts one standby off. Its member stays, so the store keeps its majority.
+fn with_one_standby_away() -> (Cluster, [usize; 3], Vec<Pid>) {
+    let (cluster, [leader, last, away]) = start();
+    let receivers = cut_off(&cluster, leader, &[away]);
+    let name = &cluster.nodes[last].environment["PATRONI_NAME"];
     wait_until("commits wait for one standby only", TIMEOUT, || {
-        let names = app(primary, "SHOW synchronous_standby_names");
-        names.is_ok_and(|it| it.contains(last) && !it.contains(','))
+        let names = app(&cluster.nodes[leader], "SHOW synchronous_standby_names");
+        let list = ctl(&cluster.nodes[leader], &["list"]).unwrap_or_default();
+        names.is_ok_and(|it| it.contains(name) && !it.contains(','))
+            && list.matches("Quorum Standby").count() == 1
     });
-    ctl(primary, &["reinit", "demo", last, "--force", "--wait"]).unwrap();
-    insert(primary);
-    await_rows(&cluster, &[leader, b], "100");
-    assert!(!primary.log().contains(WAITS));
+    (cluster, [leader, last, away], receivers)
+}
+
+/// A standby waits for up to twice `loop_wait` until the leader lets it go. The last one must not, because its container would be killed.
+fn stop_promptly(node: &mut Node) {
+    let began = clock::now();
+    assert!(node.stop().success());
+    assert!(clock::now().since(began) < Duration::from_secs(15));
 }
 
 #[test]
-fn a_successor_waits_for_a_leader_that_was_killed_but_not_for_one_that_was_stopped() {
-    for is_planned in [true, false] {
-        let (mut cluster, [leader, successor, away]) = start();
-        // Its member stays, so the store keeps its majority.
-        let receivers = cut_off(&cluster, leader, &[away]);
-        wait_until("commits wait for one standby only", TIMEOUT, || {
-            let list = ctl(&cluster.nodes[leader], &["list"]).unwrap_or_default();
-            list.matches("Quorum Standby").count() == 1
-        });
-        if is_planned {
-            assert!(cluster.nodes[leader].stop().success());
-        } else {
-            cluster.nodes[leader].kill();
-        }
-        await_leader(&cluster, &[successor]);
-        let primary = &cluster.nodes[successor];
-        if is_planned {
-            wait_until("commits wait for nobody", TIMEOUT, || {
-                app(primary, "SHOW synchronous_standby_names").as_deref() == Ok("")
-            });
-            resume(receivers);
-        } else {
-            insert_until(primary, || resume(receivers));
-        }
+fn commits_wait_while_the_last_standby_is_stopped() {
+    let (mut cluster, [leader, last, away], receivers) = with_one_standby_away();
+    stop_promptly(&mut cluster.nodes[last]);
+    insert_until(&cluster.nodes[leader], || resume(receivers));
+    await_rows(&cluster, &[leader, away], "100");
+}
+
+#[test]
+fn a_successor_waits_for_the_leader_that_was_stopped() {
+    let (mut cluster, [leader, successor, _], receivers) = with_one_standby_away();
+    stop_promptly(&mut cluster.nodes[leader]);
+    await_leader(&cluster, &[successor]);
+    insert_until(&cluster.nodes[successor], || resume(receivers));
+}
+
+#[test]
+fn patronictl_warns_only_of_stopping_the_last_standby() {
+    let (mut cluster, [leader, away, last]) = start();
+    let name = cluster.nodes[last].environment["PATRONI_NAME"].clone();
+    // Without an answer to its question, the command does nothing.
+    let warns = |primary: &Node, command: &str| {
+        let said = ctl(primary, &[command, "demo", &name]).unwrap_err();
+        assert!(said.contains("Are you sure"), "{said}");
+        said.contains("synchronous_mode_strict=false")
+    };
+    await_both(&cluster.nodes[leader]);
+    assert!(!warns(&cluster.nodes[leader], "reinit"));
+    cluster.nodes[away].kill();
+    let primary = &cluster.nodes[leader];
+    wait_until("the command warns", TIMEOUT, || warns(primary, "reinit"));
+    ctl(primary, &["reinit", "demo", &name, "--force", "--wait"]).unwrap();
+    insert(primary);
+    await_rows(&cluster, &[leader, last], "100");
+
+    let alone = "edit-config --force -s synchronous_mode_strict=false";
+    ctl(primary, &Vec::from_iter(alone.split(' '))).unwrap();
+    wait_until("it warns no more", TIMEOUT, || !warns(primary, "reinit"));
+}
+
+#[test]
+fn members_that_are_stopped_in_turn_return_without_the_last_standby() {
+    let (mut cluster, [leader, first, last]) = start();
+    insert(&cluster.nodes[leader]);
+    for at in [first, last, leader] {
+        stop_promptly(&mut cluster.nodes[at]);
     }
+    for at in [first, leader] {
+        cluster.nodes[at].start();
+    }
+    insert(&cluster.nodes[await_leader(&cluster, &[first, leader])]);
+    await_rows(&cluster, &[first, leader], "200");
 }

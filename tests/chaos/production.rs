@@ -1,7 +1,8 @@
 //! Random faults of whole hosts in the production mode, with its defaults and at random distances.
 //!
 //! A fault of one host is not repaired until a client of the printed connection string commits steadily again. After the repair, every member must
-//! have every acknowledged row, and no two servers may have accepted writes at the same time. It needs root, loop devices and `/dev/net/tun`.
+//! have every acknowledged row, and no two servers may have accepted writes at the same time. Two of the clients cancel a statement
+//! after four seconds. It needs root, loop devices and `/dev/net/tun`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -136,7 +137,7 @@ pub(crate) fn run(minutes: f64, seed: u64) {
     let (machines, mut rng) = (Machines::start(), Rng::new(seed));
     await_whole(&machines.members());
     let printed = prepare_client(&machines.all[0].member, &machines.client);
-    let recorder = Recorder::in_container(
+    let recorder = Recorder::with_cancelling_clients(
         &machines.client,
         &printed,
         &direct_strings(),

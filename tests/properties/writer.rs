@@ -5,6 +5,7 @@ use std::time::Duration;
 use howdah_core::cluster::{Initialize, WalLink};
 use howdah_core::ha::decision::{Job, StopMode};
 use howdah_core::ha::observation::{Directory, JobEnd, JobView, Outcome, Process};
+use howdah_core::ha::waiting_commits::Freeze;
 use howdah_core::ha::{ATTEMPTS, Ground, Step};
 use howdah_core::types::{MemberName, Revision};
 
@@ -313,14 +314,15 @@ fn commits_are_held(case: &Case<'_>) -> Option<bool> {
     let is_isolated = is_unanswered
         && obs.now.since(obs.heard.store.max(Some(obs.lease?.sent))?) >= Duration::from_secs(2);
     (rests_alone(case) && is_isolated && obs.tried.names.is_none() && !case.has_set_names)
-        .then(|| case.decision.memory.freezes_commits())
+        .then(|| case.decision.memory.freeze() == Freeze::AtOnce)
 }
 
 fn asking_is_brief(case: &Case<'_>) -> Option<bool> {
     let Step::AskFailsafe { targets } = case.step() else {
         return None;
     };
-    let is_exposed = case.obs.heard.members.is_none() && !case.decision.memory.freezes_commits();
+    let is_exposed =
+        case.obs.heard.members.is_none() && case.decision.memory.freeze() != Freeze::AtOnce;
     (is_exposed && has_competitor(case)).then(|| {
         targets
             .iter()

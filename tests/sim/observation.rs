@@ -133,6 +133,7 @@ pub(crate) fn settings(dynamic: Dynamic, allowed: Allowed) -> HaSettings {
             true => vec!["db2".to_owned(), "db3".to_owned()],
             false => Vec::new(),
         },
+        is_production: allowed.production,
         standby_cluster: dynamic.standby_cluster.then(remote),
         may_rewind: allowed.rewind,
         may_remove_diverged: allowed.replace,

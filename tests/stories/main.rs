@@ -28,6 +28,7 @@ use std::path::PathBuf;
 use howdah_core::ha::decision::{Job, StopMode, StopPurpose, Write};
 use howdah_core::ha::ledger::{Holder, Limit};
 use howdah_core::ha::observation::JobView;
+use howdah_core::ha::waiting_commits::Freeze;
 use howdah_core::ha::{Decision, Memory, Step, Why, decide, explain, passed_over, track_tenure};
 use howdah_core::types::Lsn;
 
@@ -65,10 +66,10 @@ fn tell(text: &str, file: &str) -> (String, BTreeSet<String>) {
             writeln!(
                 out,
                 "*> waiting commits are {}",
-                if memory.freezes_commits() {
-                    "frozen"
-                } else {
-                    "not frozen"
+                match memory.freeze() {
+                    Freeze::AtOnce => "frozen",
+                    Freeze::OnStall => "frozen if the standbys stall",
+                    Freeze::Never => "not frozen",
                 }
             )
             .unwrap();

@@ -776,6 +776,7 @@ impl Picture {
             ["others", hosts] => {
                 settings.standby_hosts = hosts.split(',').map(str::to_owned).collect()
             }
+            ["production"] => settings.is_production = true,
             ["own-store"] => settings.has_own_store = true,
             ["restore-if-lost"] => settings.restores_if_lost = true,
             ["no-disk-timeout"] => settings.disk_timeout = None,
@@ -966,6 +967,7 @@ impl Picture {
             ["runs"] => member.state = Some(PgState::Running),
             ["is", "preferred"] => member.tags.failover_priority = Some(2),
             ["is", "nofailover"] => member.tags.nofailover = Some(true),
+            ["leaves"] => member.tags.leave_sync(),
             ["is", "nostream"] => member.tags.nostream = true,
             ["gives", "copies"] => member.tags.clonefrom = true,
             ["follows", from] => member.tags.replicatefrom = Some(name(from)),

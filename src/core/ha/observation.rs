@@ -209,6 +209,8 @@ pub struct HaSettings {
     /// The hosts of the other listed members that are to stay in the cluster. With two or more, the primary does not go on without standbys
     /// (`sync::second_copy`). It is empty where the user has decided that with `synchronous_mode_strict`.
     pub standby_hosts: Vec<String>,
+    /// The member is in the production mode.
+    pub is_production: bool,
     /// Where this member runs.
     pub site: Option<String>,
     /// From which sites the synchronous standbys are taken.
@@ -268,6 +270,7 @@ impl Default for HaSettings {
             tunables,
             synchronous: Synchronous::Off,
             standby_hosts: Vec::new(),
+            is_production: false,
             site: None,
             cross_site: CrossSite::Any,
             standby_cluster: None,
@@ -297,17 +300,6 @@ impl HaSettings {
             self.ttl
         } else {
             self.primary_start_timeout
-        }
-    }
-
-    /// Whether these settings ask commits to wait while every standby is away. Tags can still release the primary (`sync::second_copy`).
-    #[must_use]
-    pub fn needs_standby(&self) -> bool {
-        match self.synchronous {
-            Synchronous::Off => false,
-            Synchronous::Priority { strict, .. } | Synchronous::Quorum { strict, .. } => {
-                strict || self.standby_hosts.len() >= 2
-            }
         }
     }
 }

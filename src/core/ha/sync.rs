@@ -12,14 +12,15 @@ mod grace;
 pub(super) mod memory;
 mod names;
 mod plan;
-pub(super) mod second_copy;
+mod second_copy;
 #[cfg(test)]
 mod tests;
+pub mod waiting_commits;
 
 use std::time::Duration;
 
 use crate::cluster::{Cluster, CrossSite, Member, SyncState, WalLink};
-use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion};
+use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState};
 
 use super::decision::{Step, Why, Write};
 use super::facts::lease;
@@ -32,6 +33,7 @@ use memory::InForce;
 use candidates::Candidate;
 use names::{Method, Names};
 use plan::{Change, Node, Nodes, PlanInput, State, Style};
+use waiting_commits::Confirmation;
 
 /// After a reload, every process that is not busy has loaded the new value within this time.
 const RELOAD_DELAY: Duration = Duration::from_millis(100);
@@ -75,9 +77,26 @@ fn version(turn: &Turn<'_>) -> PgVersion {
 pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.sync.holds_up_commits = None;
     second_copy::note(turn);
+    turn.memory.sync.requires_standby = mode(turn).is_some_and(|it| it.strict);
+    note_confirmation(turn);
     if turn.obs.tried.names == Some(Outcome::Refused) {
         turn.memory.sync.names_written = None;
     }
+}
+
+/// Records whether this server's commits wait for the cluster's standbys. That stays as it was while the server cannot be asked.
+fn note_confirmation(turn: &mut Turn<'_>) {
+    let obs = turn.obs;
+    let Some(running) = &obs.postgres.replication else {
+        return;
+    };
+    let is_managed =
+        obs.settings.synchronous != Synchronous::Off || running.names == ISOLATED_PLACEHOLDER;
+    let is_guarded = obs.settings.isolation_hold && is_managed && !running.names.is_empty();
+    turn.memory.sync.confirmation = match obs.postgres.position {
+        Some(Position::Primary { lsn, .. }) if is_guarded => Some(Confirmation::of(running, lsn)),
+        _ => None,
+    };
 }
 
 pub(super) fn remember(turn: &mut Turn<'_>) {
@@ -179,6 +198,8 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         mode.wanted = mode.wanted.max(candidates::for_majority(cluster, &found));
     }
     let allowed = cross_site::arrange(turn, cluster, &found, &stalled, (mode.style, mode.wanted));
+    let falls_back = allowed.is_empty() && cross_site::may_fall_back(turn);
+    let allowed = if falls_back { found.clone() } else { allowed };
     let active = match mode.style {
         Style::Priority => candidates::picked(&allowed, mode.wanted),
         Style::Quorum => candidates::all(&allowed, mode.wanted),
@@ -203,7 +224,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         strict: mode.strict,
         active,
     };
-    match grace::lasts(turn, cluster, replication, &situation) {
+    match grace::lasts(turn, cluster, replication, &situation, falls_back) {
         Ok(lasts) => situation.reconnecting |= lasts,
         Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingLostStandbys)),
     }
@@ -736,9 +757,27 @@ pub(super) fn leave(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     let since = *turn.memory.sync.leaving.get_or_insert(obs.now);
     let until = since + obs.settings.loop_wait * 2;
-    if obs.now >= until {
+    // The leader keeps its last standby in the document, which lets that standby lead if the leader is lost meanwhile.
+    let is_kept =
+        mode(turn).is_some_and(|it| it.strict && !has_substitute(turn, cluster, it.style));
+    if is_kept || obs.now >= until {
         return PASS;
     }
     turn.wake_by(until);
     Some((Step::Rest, Why::LeavingSynchronousDuty))
+}
+
+/// Whether another standby can confirm commits in place of this one. In quorum mode, the document lists all that can.
+fn has_substitute(turn: &Turn<'_>, cluster: &Cluster, style: Style) -> bool {
+    let others = (cluster.members.values())
+        .filter(|it| it.name != turn.obs.me && !cluster.is_led_by(&it.name));
+    others.filter(|it| !it.tags.never_sync()).any(|it| {
+        cluster
+            .sync
+            .standbys
+            .iter()
+            .any(|name| name.matches(&it.name))
+            || (style == Style::Priority
+                && it.replication_state == Some(ReplicationState::Streaming))
+    })
 }

@@ -1,38 +1,94 @@
-//! Freezes (SIGSTOP) the sessions whose commits wait for a standby, while the core says so (`ha::writing::isolation`). Other sessions go on reading.
+//! Freezes (SIGSTOP) the sessions whose commits wait for a standby, by the rules of [`howdah_core::ha::waiting_commits`]. Other sessions go on.
+//!
+//! It runs beside the loop, which may sleep for `loop_wait` or wait for the store while a client's timeout runs out.
+
+mod line;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah_core::types::Lsn;
-use howdah_postgres::Settings;
+use howdah_core::ha::waiting_commits::{Confirmation, Freeze, Stall};
+use howdah_core::types::{Lsn, Moment};
 use howdah_postgres::process::{Postmaster, Process};
-use howdah_postgres::sql::{Session, Target};
+use howdah_support::clock;
 use rustix::process::Signal;
-use tokio::task::JoinHandle;
+use tokio::sync::watch;
 
+use crate::host::instance::plan::Plan;
 use crate::host::{Agent, Host};
+use line::{Answer, Line};
 
-/// How soon a commit that begins to wait is frozen.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const WAITING_SQL: &str =
-    "SELECT pid FROM pg_catalog.pg_stat_activity WHERE wait_event = 'SyncRep'";
+/// While sessions are being frozen: how soon a commit that begins to wait is frozen, and how soon a confirmed one runs again.
+const FREEZING_INTERVAL: Duration = Duration::from_millis(50);
+/// While the standbys lack some WAL, as they always do on a busy primary.
+const BEHIND_INTERVAL: Duration = Duration::from_millis(500);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Default)]
+/// The handle of the task for one postmaster. Dropping it ends the task, which thaws the sessions.
 pub(in crate::host) struct FrozenCommits {
-    task: Option<JoinHandle<()>>,
-    /// The sessions that an earlier agent may have left frozen have been thawed.
-    has_thawed_earlier: bool,
+    postmaster: Postmaster,
+    orders: watch::Sender<Order>,
 }
 
-/// The frozen sessions. Dropping this thaws them.
-#[derive(Default)]
-struct Sessions(Vec<Process>);
+/// What the loop has last decided and seen.
+#[derive(Clone)]
+struct Order {
+    freeze: Freeze,
+    plan: Arc<Plan>,
+    /// Thaws the sessions even if the task has no connection of its own.
+    seen: Option<Confirmation>,
+}
 
-impl Drop for Sessions {
+/// A stopped session. Dropping this thaws it.
+struct Frozen {
+    process: Process,
+    postmaster: Postmaster,
+    stopped_at: Moment,
+    /// The server's flush position after the stop, which includes this session's commit.
+    awaits: Option<Lsn>,
+    /// The server has shown, after the stop, that the session still waits.
+    is_waiting: bool,
+    /// It runs again in order to exit. It stays listed, because a second stop would hide that it was told to.
+    is_ending: bool,
+}
+
+impl Drop for Frozen {
     fn drop(&mut self) {
-        for session in &self.0 {
-            let _ = session.signal(Signal::CONT);
+        // A session would answer a pending cancel request before it notices that the postmaster is dead.
+        let is_orphan = self.postmaster.is_dead_or_killed();
+        let _ = (self.process).signal(if is_orphan {
+            Signal::KILL
+        } else {
+            Signal::CONT
+        });
+    }
+}
+
+impl Frozen {
+    fn stays(&mut self, seen: Option<Confirmation>, answer: Option<&Answer>) -> bool {
+        // A session that has been told to end reports nothing to its client, and a shutdown waits for it.
+        if self.is_ending || self.process.is_told_to_end() {
+            self.is_ending = true;
+            return self.process.signal(Signal::CONT).is_ok() && self.process.is_alive();
         }
+        if !self.process.is_stopped() {
+            return false;
+        }
+        if let Some(seen) = seen.filter(|it| it.at > self.stopped_at)
+            && seen.covers(*self.awaits.get_or_insert(seen.flushed))
+        {
+            return false;
+        }
+        // The signal may have hit a session that had just left the wait. It could hold a lock that the whole server needs.
+        if let Some(answer) = answer.filter(|it| it.seen.at > self.stopped_at) {
+            self.is_waiting = answer.waiting.contains(&self.process.pid());
+            return self.is_waiting;
+        }
+        self.is_waiting
+            || self
+                .process
+                .command_line()
+                .is_some_and(|it| is_waiting(&it))
     }
 }
 
@@ -44,84 +100,144 @@ fn is_waiting(title: &str) -> bool {
     position.is_some_and(|it| it.parse::<Lsn>().is_ok())
 }
 
-/// The waiting sessions according to the server, for when `update_process_title` is off.
-async fn waiting_by_query(
-    settings: &Settings,
-    session: &mut Option<Session>,
-) -> Option<Vec<Process>> {
-    if session.as_ref().is_none_or(Session::is_closed) {
-        *session = Target::local(settings).connect().await.ok();
-    }
-    let rows = session.as_ref()?.simple(WAITING_SQL).await.ok()?;
-    let pids = rows
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|pid| pid.parse().ok());
-    Some(pids.filter_map(|pid| Process::open(pid).ok()?).collect())
+struct Guard {
+    postmaster: Postmaster,
+    line: Line,
+    frozen: Vec<Frozen>,
+    stall: Stall,
+    seen: Option<Confirmation>,
+    /// An earlier agent may have left sessions frozen, and the server has not listed the waiting ones yet.
+    may_inherit: bool,
 }
 
-async fn keep_frozen(settings: Settings, postmaster: Postmaster) {
-    let (mut frozen, mut session) = (Sessions::default(), None);
-    loop {
-        // A session that has been told to end reports nothing to its client, and a shutdown waits for it.
-        frozen.0.retain(|it| {
-            it.is_alive() && !(it.is_told_to_end() && it.signal(Signal::CONT).is_ok())
-        });
-        // The titles need no free connection, and a server under load may have none.
-        let mut waiting = postmaster.children_that(is_waiting);
-        let asking =
-            tokio::time::timeout(POLL_INTERVAL * 4, waiting_by_query(&settings, &mut session));
-        waiting.extend(asking.await.ok().flatten().unwrap_or_default());
-        for process in waiting {
-            let is_new = !frozen.0.iter().any(|it| it.pid() == process.pid());
-            if is_new && process.signal(Signal::STOP).is_ok() {
-                frozen.0.push(process);
+impl Guard {
+    fn is_freezing(&self, freeze: Freeze) -> bool {
+        let is_stalled = self.seen.is_some_and(|it| self.stall.is_overdue(it.at));
+        freeze == Freeze::AtOnce || (freeze == Freeze::OnStall && is_stalled)
+    }
+
+    /// Thaws and freezes sessions once, and returns the time until the next look.
+    async fn look(&mut self, order: &Order) -> Duration {
+        let may_freeze = order.freeze == Freeze::AtOnce || self.stall.is_overdue(clock::now());
+        let lists_sessions = may_freeze || self.may_inherit || !self.frozen.is_empty();
+        let answer = self.line.ask(&order.plan, lists_sessions).await;
+        // Init has frozen the whole server, and thaws it too.
+        if self.postmaster.is_stopped() {
+            return BEHIND_INTERVAL;
+        }
+        let asked = answer.as_ref().map(|it| it.seen);
+        let known = [self.seen, order.seen, asked].into_iter().flatten();
+        self.seen = known.max_by_key(|it| it.at);
+        self.seen.iter().for_each(|it| self.stall.note(it));
+        let answer = answer.filter(|it| it.lists_sessions);
+        let had_none = self.frozen.is_empty();
+        (self.frozen).retain_mut(|it| it.stays(self.seen, answer.as_ref()));
+
+        let is_freezing = self.is_freezing(order.freeze);
+        if is_freezing || self.may_inherit {
+            self.freeze(answer.as_ref(), |it| is_freezing || it.is_stopped());
+            self.may_inherit &= answer.is_none();
+        }
+        if had_none && !self.frozen.is_empty() {
+            tracing::info!(
+                "commits wait for a standby: freezing their sessions until one confirms them, so that a cancel request cannot make them report success"
+            );
+        }
+        match self.stall.since() {
+            _ if is_freezing || !self.frozen.is_empty() || self.line.is_asking() => {
+                FREEZING_INTERVAL
+            }
+            Some(_) => BEHIND_INTERVAL,
+            None => IDLE_INTERVAL,
+        }
+    }
+
+    /// Freezes the waiting sessions that are wanted. Without an answer, their process titles show them, unless `update_process_title` is off.
+    fn freeze(&mut self, answer: Option<&Answer>, is_wanted: impl Fn(&Process) -> bool) {
+        let is_new = |pid: i32| !self.frozen.iter().any(|it| it.process.pid() == pid);
+        let found: Vec<Process> = match answer {
+            Some(answer) => (answer.waiting.iter().filter(|pid| is_new(**pid)))
+                .filter_map(|pid| Process::open(*pid).ok()?)
+                .collect(),
+            None => (self.postmaster.children_that(is_waiting).into_iter())
+                .filter(|it| is_new(it.pid()))
+                .collect(),
+        };
+        for process in found {
+            if is_wanted(&process) && process.signal(Signal::STOP).is_ok() {
+                self.frozen.push(Frozen {
+                    process,
+                    postmaster: self.postmaster.clone(),
+                    stopped_at: clock::now(),
+                    awaits: None,
+                    is_waiting: false,
+                    is_ending: false,
+                });
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    async fn run(mut self, mut orders: watch::Receiver<Order>) {
+        if !self.postmaster.is_stopped() {
+            self.freeze(None, Process::is_stopped);
+        }
+        loop {
+            let order = orders.borrow().clone();
+            let pause = if order.freeze == Freeze::Never {
+                (self.frozen, self.stall, self.seen) = Default::default();
+                self.line.close();
+                Duration::MAX
+            } else {
+                self.look(&order).await
+            };
+            let changing = orders.wait_for(|it| it.freeze != order.freeze);
+            let changed = tokio::time::timeout(pause, async { changing.await.is_ok() });
+            if changed.await == Ok(false) {
+                return;
+            }
+        }
     }
 }
 
 impl Host {
-    /// Begins or ends the freeze, as the last decision says.
+    /// Passes the last decision on to the task that freezes commits.
     pub(in crate::host) fn freeze_commits(&mut self, agent: &Agent) {
-        let wanted = self
-            .instance
-            .postmaster
-            .as_ref()
-            .filter(|_| agent.memory.freezes_commits());
-        let state = &mut self.frozen_commits;
-        match (wanted, &state.task) {
-            (Some(postmaster), None) => {
-                tracing::warn!(
-                    "this leader is isolated and may have been replaced: freezing the sessions with pending commits"
-                );
-                let settings = self.instance.plan().effective.settings.clone();
-                state.task = Some(tokio::task::spawn_local(keep_frozen(
-                    settings,
-                    postmaster.clone(),
-                )));
+        let freeze = agent.memory.freeze();
+        let order = Order {
+            freeze,
+            plan: self.instance.plan().clone(),
+            seen: agent.memory.confirmation(),
+        };
+        let postmaster = self.instance.postmaster.as_ref();
+        (self.frozen_commits).take_if(|it| Some(&it.postmaster) != postmaster);
+        match (&self.frozen_commits, postmaster, &self.instance.sample) {
+            (Some(running), ..) => drop(running.orders.send_replace(order)),
+            // Until the server has answered, nobody knows whether the sessions that an earlier agent has frozen may run.
+            (None, Some(postmaster), Some(sample)) => {
+                let (orders, receiver) = watch::channel(order);
+                let guard = Guard {
+                    postmaster: postmaster.clone(),
+                    line: Line::new(sample.version),
+                    frozen: Vec::new(),
+                    stall: Stall::default(),
+                    seen: None,
+                    may_inherit: true,
+                };
+                tokio::task::spawn_local(guard.run(receiver));
+                let postmaster = postmaster.clone();
+                self.frozen_commits = Some(FrozenCommits { postmaster, orders });
             }
-            (None, Some(task)) => {
-                task.abort();
-                state.task = None;
-            }
-            (None, None)
-                if agent.lead.is_held()
-                    && !std::mem::replace(&mut state.has_thawed_earlier, true) =>
-            {
-                // A postmaster that is stopped itself was frozen by init.
-                let postmaster = self
-                    .instance
-                    .postmaster
-                    .as_ref()
-                    .filter(|it| !it.is_stopped());
-                return drop(postmaster.map(|it| Sessions(it.children_that(is_waiting))));
-            }
-            (Some(_), Some(_)) | (None, None) => return,
+            (None, ..) => {}
         }
-        let is_isolated = state.task.is_some();
+        let is_isolated = freeze == Freeze::AtOnce && postmaster.is_some();
+        if self.view.borrow().is_isolated == is_isolated {
+            return;
+        }
+        if is_isolated {
+            tracing::warn!(
+                "this leader is isolated and may have been replaced: freezing the sessions with pending commits"
+            );
+        }
         self.view
             .send_modify(|view| Arc::make_mut(view).is_isolated = is_isolated);
     }

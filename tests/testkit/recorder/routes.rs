@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::sessions::{libpq, native};
-use super::{CREATE_TABLE, Habit, Recorder, Route};
+use super::sessions::{cancelling, libpq, native};
+use super::{CREATE_TABLE, Habit, Recorder, Route, Session};
 use crate::containers::cluster::Node;
 use crate::containers::docker::Container;
-use crate::containers::production::{PASSWORD, machines};
+use crate::containers::production::{MEMBERS, PASSWORD, machines};
 use crate::{clock, host};
 
 /// It leaves CPU time for the members and for other tests.
@@ -19,6 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const LONG_PATIENCE: Duration = Duration::from_secs(15);
 /// How long an application waits for an answer before it connects again.
 const APPLICATION_PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout after which an application's driver sends a cancel request.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// A restarted container may have another address. Asking Docker more often would take CPU time from the failover that is being measured.
 const ADDRESS_TRUSTED: Duration = Duration::from_millis(500);
 
@@ -113,22 +115,40 @@ impl Recorder {
         direct: &[String],
         pause: Duration,
     ) -> Recorder {
-        let route = |url: String| {
-            let pid = machines::pid(client);
-            Route {
-                connect: Box::new(move || libpq(&pid, &url, PASSWORD, APPLICATION_PATIENCE)),
-                habit: Habit::Stays,
-                server: "pg_postmaster_start_time()".to_owned(),
-                // The table must soon need more of a disk that is full.
-                padding: 1500,
-            }
-        };
-        Recorder::through(
-            [printed.to_owned()]
-                .into_iter()
-                .chain(direct.to_vec())
-                .map(route),
-            pause,
-        )
+        Recorder::through(patient_routes(client, printed, direct), pause)
+    }
+
+    /// Like `in_container`, with two more clients that cancel a statement after four seconds. The second bypasses the routers.
+    pub fn with_cancelling_clients(
+        client: &Container,
+        printed: &str,
+        direct: &[String],
+        pause: Duration,
+    ) -> Recorder {
+        let any = format!(
+            "host={} user=app sslmode=require connect_timeout=2 target_session_attrs=primary",
+            MEMBERS.join(",")
+        );
+        let impatient = [printed, &any].map(|it| route(client, it, cancelling, QUERY_TIMEOUT));
+        let routes = patient_routes(client, printed, direct);
+        Recorder::through(routes.into_iter().chain(impatient), pause)
+    }
+}
+
+fn patient_routes(client: &Container, printed: &str, direct: &[String]) -> Vec<Route> {
+    let urls = std::iter::once(printed).chain(direct.iter().map(String::as_str));
+    Vec::from_iter(urls.map(|it| route(client, it, libpq, APPLICATION_PATIENCE)))
+}
+
+type Driver = fn(&str, &str, &str, Duration) -> Result<Session, String>;
+
+fn route(client: &Container, url: &str, driver: Driver, patience: Duration) -> Route {
+    let (pid, url) = (machines::pid(client), url.to_owned());
+    Route {
+        connect: Box::new(move || driver(&pid, &url, PASSWORD, patience)),
+        habit: Habit::Stays,
+        server: "pg_postmaster_start_time()".to_owned(),
+        // The table must soon need more of a disk that is full.
+        padding: 1500,
     }
 }

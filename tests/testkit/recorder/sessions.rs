@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -60,16 +61,18 @@ impl Drop for Psql {
     }
 }
 
-/// A session of libpq, with the network and the files of the process `pid`. Any error ends it.
-pub(super) fn libpq(
+/// Starts psql with the network and the files of the process `pid`, and returns its lines too. `options` are for the shell.
+fn psql(
     pid: &str,
     url: &str,
     password: &str,
-    patience: Duration,
-) -> Result<Session, String> {
-    let script = r#"cd /tmp; exec /usr/lib/postgresql/*/bin/psql -XqwAt -v ON_ERROR_STOP=1 "$0""#;
+    options: &str,
+) -> Result<(Psql, mpsc::Receiver<String>), String> {
+    let script = format!(
+        r#"cd /tmp; exec /usr/lib/postgresql/*/bin/psql -XwAt -v ON_ERROR_STOP=1 "$0" {options}"#
+    );
     let mut psql = Command::new("nsenter")
-        .args(["-t", pid, "-n", "-m", "sh", "-c", script, url])
+        .args(["-t", pid, "-n", "-m", "sh", "-c", &script, url])
         .env("PGPASSWORD", password)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -82,6 +85,17 @@ pub(super) fn libpq(
         .lines()
         .map_while(Result::ok);
     std::thread::spawn(move || said.try_for_each(|line| tell.send(line)));
+    Ok((psql, lines))
+}
+
+/// A session of libpq, with the network and the files of the process `pid`. Any error ends it.
+pub(super) fn libpq(
+    pid: &str,
+    url: &str,
+    password: &str,
+    patience: Duration,
+) -> Result<Session, String> {
+    let (psql, lines) = psql(pid, url, password, "-q")?;
     let mut psql = Some(psql);
     Ok(Box::new(move |sql| {
         let asked = psql.take().ok_or("the connection was given up")?;
@@ -89,5 +103,42 @@ pub(super) fn libpq(
         let line = lines.recv_timeout(patience).map_err(|it| it.to_string())?;
         psql = Some(asked);
         Ok(line)
+    }))
+}
+
+/// Like [`libpq`], but it sends a cancel request after `patience`, and waits as long again for the answer.
+pub(super) fn cancelling(
+    pid: &str,
+    url: &str,
+    password: &str,
+    patience: Duration,
+) -> Result<Session, String> {
+    let (psql, lines) = psql(pid, url, password, "2>&1")?;
+    let mut psql = Some(psql);
+    Ok(Box::new(move |sql| {
+        let asked = psql.take().ok_or("the connection was given up")?;
+        // After a cancel request psql prints the command's tag but no rows, so the value comes as a notice.
+        let block = format!(
+            "DO $$ DECLARE r record; BEGIN {sql} INTO r; RAISE NOTICE 'value %', r; END $$;"
+        );
+        writeln!(asked.0.stdin.as_ref().unwrap(), "{block}").map_err(|it| it.to_string())?;
+        let (mut value, mut is_cancelled) = (String::new(), false);
+        loop {
+            match lines.recv_timeout(patience) {
+                Ok(line) if line == "DO" => break,
+                Ok(line) => {
+                    if let Some((_, row)) = line.split_once("NOTICE:  value ") {
+                        row.trim_matches(['(', ')', '"']).clone_into(&mut value);
+                    }
+                }
+                Err(mpsc::RecvTimeoutError::Timeout) if !is_cancelled => {
+                    is_cancelled = true;
+                    let _ended = kill_process(Pid::from_child(&asked.0), Signal::INT);
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        psql = (!is_cancelled).then_some(asked);
+        Ok(value)
     }))
 }

@@ -101,7 +101,6 @@ pub(in crate::ha) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         }
         Bootstrap::None | Bootstrap::Locking | Bootstrap::InDoubt(_) | Bootstrap::Ready => {}
     }
-    sync::second_copy::leave_as_leader(turn);
     if let Some(choice) = sync::leave(turn, cluster) {
         return Some(choice);
     }

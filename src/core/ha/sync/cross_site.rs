@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use crate::cluster::{Cluster, CrossSite};
 
 use super::super::facts::sites::site_of;
+use super::super::observation::Synchronous;
 use super::super::turn::Turn;
 use super::candidates::Candidate;
 use super::plan::{Node, Nodes, Style};
@@ -26,15 +27,24 @@ fn is_wanted((mode, home): (CrossSite, &str), site: Option<&str>) -> bool {
     }
 }
 
+/// Whether a standby on the wrong side confirms commits while the wanted side has none. Patroni would go on without any, or wait in the strict mode.
+pub(super) fn may_fall_back(turn: &Turn<'_>) -> bool {
+    let settings = &turn.obs.settings;
+    let is_strict = matches!(
+        settings.synchronous,
+        Synchronous::Priority { strict: true, .. } | Synchronous::Quorum { strict: true, .. }
+    );
+    settings.is_production && !is_strict
+}
+
 /// Whether one of `nodes` is known to be where no standby may confirm this member's commits.
 pub(super) fn excludes_any(turn: &Turn<'_>, cluster: &Cluster, nodes: &Nodes) -> bool {
     let Some(mode @ (CrossSite::LocalOnly | CrossSite::RemoteOnly, _)) = mode(turn) else {
         return false;
     };
     let known = cluster.members.values().filter(|it| it.name != turn.obs.me);
-    known
-        .filter(|it| nodes.contains(&Node::from(&it.name)))
-        .any(|it| !is_wanted(mode, it.site.as_deref()))
+    let mut named = known.filter(|it| nodes.contains(&Node::from(&it.name)));
+    !may_fall_back(turn) && named.any(|it| !is_wanted(mode, it.site.as_deref()))
 }
 
 /// The candidates that the mode allows, best first. `found` is in order, with the `stalled` ones last. They stay last, so that a preference never

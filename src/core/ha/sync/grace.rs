@@ -14,7 +14,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(5);
 /// A standby that takes longer to answer counts as dead. Commits wait meanwhile.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Whether the synchronous state must stay as it is.
+/// Whether the synchronous state must stay as it is. `falls_back` means that the active standbys are all in a site that the setting does not ask for.
 ///
 /// # Errors
 /// Returns the members to ask first.
@@ -23,9 +23,12 @@ pub(super) fn lasts(
     cluster: &Cluster,
     replication: &Replication,
     plan: &PlanInput,
+    falls_back: bool,
 ) -> Result<bool, Vec<PeerTarget>> {
-    let would_relax =
-        plan.active.len().max(plan.strict.into()) < plan.state.needed.min(plan.wanted);
+    let changes_site =
+        falls_back && !plan.active.is_empty() && plan.active.is_disjoint(&plan.state.listed);
+    let would_relax = changes_site
+        || plan.active.len().max(plan.strict.into()) < plan.state.needed.min(plan.wanted);
     let is_lost = |it: &&Member| {
         plan.state.listed.contains(&Node::from(&it.name))
             && it.state == Some(PgState::Running)

@@ -7,6 +7,8 @@ use crate::ha::memory::Memory;
 use crate::ha::observation::StandbyNames;
 use crate::types::{Lsn, MemberName, Moment, Revision};
 
+use super::waiting_commits::Confirmation;
+
 /// How far changes to the synchronous standbys have taken effect.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(in crate::ha) struct SyncMemory {
@@ -33,6 +35,10 @@ pub(in crate::ha) struct SyncMemory {
     pub(super) admission: Admission,
     pub(super) grace: Option<Grace>,
     pub(super) second_copy: SecondCopy,
+    /// See [`Memory::requires_standby`].
+    pub(super) requires_standby: bool,
+    /// See [`Memory::confirmation`].
+    pub(super) confirmation: Option<Confirmation>,
 }
 
 /// What decides whether commits wait for standbys that are away (`second_copy`).
@@ -40,8 +46,6 @@ pub(in crate::ha) struct SyncMemory {
 pub(super) struct SecondCopy {
     /// The hosts of the members that were last seen with a tag that keeps them from being synchronous.
     pub(super) unwilling: BTreeSet<String>,
-    /// The members that were last seen asking to be taken out of the `sync` document, as one does before a planned stop.
-    pub(super) released: BTreeSet<MemberName>,
     pub(super) standbys: Standbys,
 }
 
@@ -122,6 +126,18 @@ impl Memory {
     #[must_use]
     pub fn waits_for_standbys(&self) -> bool {
         matches!(self.sync.admission, Admission::Closed(_))
+    }
+
+    /// Whether commits wait while every standby is away.
+    #[must_use]
+    pub fn requires_standby(&self) -> bool {
+        self.sync.requires_standby
+    }
+
+    /// What the loop has last seen of this primary's standbys. It is `None` if no waiting commit is ever frozen.
+    #[must_use]
+    pub fn confirmation(&self) -> Option<Confirmation> {
+        self.sync.confirmation
     }
 
     /// Whether this member is about to stop and asks not to be synchronous. Its member document then has `nosync` (spec/ha.md §12.8).

@@ -1,10 +1,11 @@
 //! Keeps a primary from acknowledging commits alone because its standbys are away (docs/guarantees.md#synchronous-commits-survive-a-failover).
 //!
 //! With two standbys, the loss of one stops nothing. The loss of both is more likely a fault near the primary, which may be the next to fail. So once
-//! the `sync` document names standbys, commits wait for one of them, as in the strict mode. Unlike there, a primary that has had none serves alone.
+//! the `sync` document names standbys, commits wait for one of them, as in the strict mode. That holds after a planned stop of the last one too. Unlike
+//! in the strict mode, a primary that has had no standby serves alone.
 
 use super::memory::Standbys;
-use crate::cluster::{Cluster, CrossSite};
+use crate::cluster::Cluster;
 use crate::ha::decision::{Data, Job};
 use crate::ha::observation::{JobEnd, JobView};
 use crate::ha::turn::Turn;
@@ -29,11 +30,6 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         known.standbys = Standbys::AsPublished;
     }
     for member in cluster.members.values() {
-        if member.tags.never_sync() {
-            known.released.insert(member.name.clone());
-        } else {
-            known.released.remove(&member.name);
-        }
         let Some(host) = member.api_host() else {
             continue;
         };
@@ -52,25 +48,12 @@ pub(super) fn is_required(turn: &Turn<'_>) -> bool {
         return false;
     };
     let willing = (settings.standby_hosts.iter()).filter(|it| !known.unwilling.contains(*it));
-    let falls_back = matches!(
-        settings.cross_site,
-        CrossSite::LocalOnly | CrossSite::RemoteOnly
-    );
     let is_relied_on = match known.standbys {
         Standbys::Outdated => false,
-        Standbys::ReliedOn if cluster.sync.standbys.is_empty() => true,
-        Standbys::ReliedOn | Standbys::AsPublished => {
-            (cluster.sync.standbys.iter()).any(|it| !known.released.contains(it))
-        }
+        Standbys::ReliedOn => true,
+        Standbys::AsPublished => !cluster.sync.standbys.is_empty(),
     };
-    willing.count() >= 2 && !falls_back && is_relied_on
-}
-
-/// Makes a leader that shuts down say so like a standby, because its successor would wait for it.
-pub(in crate::ha) fn leave_as_leader(turn: &mut Turn<'_>) {
-    if turn.leads && is_required(turn) {
-        turn.memory.sync.leaving.get_or_insert(turn.obs.now);
-    }
+    willing.count() >= 2 && is_relied_on
 }
 
 /// Records what a running primary has found. `is_settled` means that the document names the standbys that stream from it now.

@@ -554,6 +554,13 @@ fn a_standby_asks_to_be_released_before_it_stops() {
     let (world, _) = settled(STRICT);
     let mut obs = world.standby_observation(1, Some(0));
     obs.stopping = true;
+    // The leader keeps its last standby, so that one has nothing to wait for.
+    assert_eq!(decide(&obs, &Memory::default()).why, Why::ShuttingDown);
+    if let StoreView::Fresh(cluster) = &mut obs.store {
+        for member in Arc::make_mut(cluster).members.values_mut() {
+            member.replication_state = Some(crate::types::ReplicationState::Streaming);
+        }
+    }
     let asked = decide(&obs, &Memory::default());
     assert_eq!(
         (asked.step, asked.why),

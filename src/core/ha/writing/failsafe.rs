@@ -27,7 +27,7 @@ use crate::ha::history::histories;
 use crate::ha::observation::{
     JobView, Outcome, Peer, Position, Process, Promise, StoreView, Synchronous,
 };
-use crate::ha::sync;
+use crate::ha::sync::{self, waiting_commits::Confirmation};
 use crate::ha::turn::{Choice, PASS, Turn};
 use crate::leader_failure::LEASE_RESERVE;
 use crate::lease::before;
@@ -183,17 +183,19 @@ pub(in crate::ha) fn ask(turn: &mut Turn<'_>) -> Choice {
 /// Records since when commits have waited for standbys that confirm nothing. Only a leader with the store may stop waiting for them.
 fn note_commits(turn: &mut Turn<'_>) {
     let obs = turn.obs;
-    let before = turn.memory.writing.failsafe.commits_stalled.take();
+    let mut stall = std::mem::take(&mut turn.memory.writing.failsafe.commits_stalled);
     let waits = obs.settings.synchronous != Synchronous::Off
         && obs.settings.synchronous_commit
         && !isolation::is_held(obs);
     if let (Some(Position::Primary { lsn, .. }), Some(running), true) =
         (&obs.postgres.position, &obs.postgres.replication, waits)
     {
-        let acknowledged = sync::acknowledged(running, *lsn);
-        let unmoved = before.filter(|(before, _)| acknowledged <= *before);
-        turn.memory.writing.failsafe.commits_stalled =
-            (acknowledged < Some(*lsn)).then(|| unmoved.unwrap_or((acknowledged, obs.now)));
+        stall.note(&Confirmation {
+            at: obs.now,
+            flushed: *lsn,
+            confirmed: sync::acknowledged(running, *lsn),
+        });
+        turn.memory.writing.failsafe.commits_stalled = stall;
     }
 }
 

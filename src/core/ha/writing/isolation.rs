@@ -4,8 +4,7 @@
 //! mode, every member) confirms the lease, and the old value is restored. Or PostgreSQL is stopped, which ends the waiting sessions without an
 //! answer. A member that may have been replaced never releases the commits.
 //!
-//! PostgreSQL reports success for a waiting commit that a client cancels, as drivers do after a timeout. So the waiting sessions are also frozen,
-//! in the synchronous modes too. Ending them would make their rows visible to a client that tries again.
+//! While it is isolated, the waiting sessions are frozen without delay, in the synchronous modes too (`sync::waiting_commits`).
 
 use std::time::Duration;
 
@@ -28,9 +27,8 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How often the store is asked while the members are silent.
 const STORE_POLL_INTERVAL_MILLIS: u64 = 1000;
 
-/// How long frozen commits wait for their standbys once the lease is confirmed. After that, clients can cancel them as on any primary.
-const THAW_TIMEOUT: Duration = Duration::from_secs(5);
-const THAW_POLL_MILLIS: u64 = 100;
+/// How often a leader that has made way looks whether its standbys have left.
+const DESERTION_POLL_MILLIS: u64 = 100;
 
 /// [`ISOLATION_TIMEOUT`] at the members' distance. After a missed heartbeat, a member is asked on a new connection.
 fn timeout(obs: &Observation) -> Duration {
@@ -79,8 +77,7 @@ fn may_need_hold(obs: &Observation) -> bool {
     !commits_wait(obs) && !heartbeat_peers(obs).is_empty()
 }
 
-/// Freezes the sessions whose commits wait when this leader is isolated, or its standbys have left at its request. They are thawed once the lease is
-/// confirmed and the standbys have had time to confirm those commits, because a cancel request may be waiting.
+/// Records that this leader is isolated, or that its standbys have left at its request. That lasts until the lease is confirmed, or they return.
 pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     let (obs, now) = (turn.obs, turn.obs.now);
     if turn.paused() || !lease::may_write(turn) {
@@ -97,34 +94,23 @@ pub(in crate::ha) fn note(turn: &mut Turn<'_>) {
     // Such a leader hears the members, but its failed volume may hold its node of the store, so it may never learn of a successor.
     let has_made_way = obs.settings.isolation_hold && turn.failure(Cause::Stall).is_some();
     if has_made_way {
-        turn.wake_in(THAW_POLL_MILLIS);
+        turn.wake_in(DESERTION_POLL_MILLIS);
     }
     let was_deserted = has_made_way && running.is_some() && acknowledged.is_none();
     if is_isolated || was_deserted {
         turn.memory.writing.frozen = Some(Frozen {
             since: now,
             was_deserted,
-            confirmed: None,
         });
         return;
     }
     if let Some(at) = silent_from.filter(|at| *at > now && is_unanswered(obs)) {
         turn.wake_by(at);
     }
-    let Some(frozen) = turn.memory.writing.frozen.filter(|it| {
+    turn.memory.writing.frozen.take_if(|it| {
         obs.lease.is_some_and(|lease| lease.sent >= it.since)
             || (it.was_deserted && acknowledged.is_some())
-    }) else {
-        return;
-    };
-    let (since, end) = frozen.confirmed.unwrap_or((now, turn.my_lsn()));
-    let is_confirmed = acknowledged >= Some(end);
-    turn.memory.writing.frozen =
-        (!is_confirmed && now.since(since) < THAW_TIMEOUT).then_some(Frozen {
-            confirmed: Some((since, end)),
-            ..frozen
-        });
-    turn.wake_in(THAW_POLL_MILLIS);
+    });
 }
 
 /// Whether the store has failed to answer in this turn.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::ha::memory::Memory;
-use crate::types::{Lsn, MemberName, Moment, Revision};
+use crate::ha::sync::waiting_commits::{Freeze, Stall};
+use crate::types::{MemberName, Moment, Revision};
 
 /// What failsafe mode, the members' lease, a pause and isolation keep.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -47,8 +48,7 @@ pub(super) struct FailsafeMemory {
     pub(super) off: FailsafeOff,
     /// While the store was unreachable, some members answered but not all in time. The next requests therefore get the full timeout.
     pub(super) uses_full_timeout: bool,
-    /// The position up to which this primary has acknowledged commits, and since when later ones have waited for its standbys.
-    pub(super) commits_stalled: Option<(Option<Lsn>, Moment)>,
+    pub(super) commits_stalled: Stall,
     /// See [`Memory::should_be_replaced`].
     pub(super) should_be_replaced: bool,
 }
@@ -85,20 +85,18 @@ pub(super) struct UnleasedMemory {
     pub(super) is_overruled: bool,
 }
 
-/// The sessions whose commits wait on this isolated leader are frozen (`isolation`).
+/// This leader may have been replaced, so every commit that waits is frozen at once (`isolation`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Frozen {
     pub(super) since: Moment,
     /// The standbys had closed their connections, so their return shows that this member still leads.
     pub(super) was_deserted: bool,
-    /// When the lease was first seen confirmed again, and the position of the primary then.
-    pub(super) confirmed: Option<(Moment, Lsn)>,
 }
 
 impl WritingMemory {
     /// Since when commits have waited for standbys that confirm nothing.
     pub(in crate::ha) fn unconfirmed_since(&self) -> Option<Moment> {
-        self.failsafe.commits_stalled.map(|(_, since)| since)
+        self.failsafe.commits_stalled.since()
     }
 }
 
@@ -109,10 +107,14 @@ impl Memory {
         self.writing.members_lease.closed
     }
 
-    /// Whether sessions whose commits wait for a standby must be frozen, so that no cancel request makes them report success.
+    /// When the sessions whose commits wait for a standby must be frozen.
     #[must_use]
-    pub fn freezes_commits(&self) -> bool {
-        self.writing.frozen.is_some()
+    pub fn freeze(&self) -> Freeze {
+        match (self.writing.frozen, self.confirmation()) {
+            (Some(_), _) => Freeze::AtOnce,
+            (None, Some(_)) => Freeze::OnStall,
+            (None, None) => Freeze::Never,
+        }
     }
 
     /// Whether this leader fails its clients, so that a member which reaches the store should refuse it a failsafe promise.

@@ -124,7 +124,8 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
 fn report(view: &NodeView, now: Moment) -> Report {
     let is_healthy = |path| health::is_healthy(view, now, path, &Query::default());
     let cluster = view.current_cluster(now);
-    let writable = view.postgres.as_ref().is_some_and(|it| it.is_writable());
+    let status = view.postgres.as_ref();
+    let writable = status.is_some_and(|it| it.is_writable());
     Report {
         scope: view.scope.clone(),
         member: view.name.clone(),
@@ -135,6 +136,12 @@ fn report(view: &NodeView, now: Moment) -> Report {
             replica: !view.draining && is_healthy("/replica"),
             runs: is_healthy("/health") && !view.withholds_clients(),
             missorted: view.is_missorted() == Some(true) || view.does_leader_rebuild(),
+            gets_wal: report::gets_wal(
+                &view.tags,
+                view.state,
+                status.is_some(),
+                status.and_then(|it| it.replication_state),
+            ),
             draining: view.draining,
             isolated: view.is_isolated,
             lag: health::lag(view, cluster.map(AsRef::as_ref)),
@@ -150,6 +157,7 @@ fn known_by_failsafe(view: &NodeView, now: Moment) -> Vec<ListedMember> {
         name: name.clone(),
         address,
         api_url: Some(api_url.to_owned()),
+        cascades_from: None,
         availability: Availability::default(),
     };
     if !view.failsafe_active(now) {

@@ -5,6 +5,7 @@
 //! from the report with the key's latest revision. Reports from another cluster are ignored, even if it has the same name.
 
 mod report;
+mod stale;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,8 @@ use howdah_core::types::{MemberName, Revision, SystemId};
 use crate::identity::{ExpectedIdentity, ReportedIdentity};
 use core::net::{IpAddr, SocketAddr};
 
-pub use report::{Availability, ClusterSnapshot, ListedMember, Report};
+pub use report::{Availability, ClusterSnapshot, ListedMember, Report, gets_wal};
+use stale::StaleStandbys;
 
 /// Which of the two ports a connection came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,6 +72,8 @@ pub struct Routes {
     pub is_partitioned: bool,
     /// The members that are about to stop, each with the local ports of the sessions that it ends itself.
     pub draining: BTreeMap<MemberName, Vec<u16>>,
+    /// The running standbys that get no readers, because the leader's WAL does not reach them (`stale`).
+    pub stale: BTreeSet<MemberName>,
     /// The members on which read-write sessions may stay, or `None` if nothing is known yet.
     writers: Option<BTreeSet<MemberName>>,
     /// The members on which read-only sessions may stay, or `None` if nothing is known yet.
@@ -149,6 +153,7 @@ pub struct RoutingState {
     owners: BTreeMap<String, ReportedIdentity>,
     /// The last holder of the leader key, as it was last listed. In failsafe mode it goes on as the primary after its keys have expired.
     last_leader: Option<ListedMember>,
+    stale: StaleStandbys,
     count: u64,
 }
 
@@ -528,36 +533,47 @@ impl RoutingState {
         itself.is_some_and(|itself| itself.draining)
     }
 
-    pub fn routes(&self, rules: Rules) -> Routes {
-        let Some(seen) = self.latest() else {
-            return Routes::default();
-        };
-        let availability =
-            |member: &ListedMember| match self.self_reported_availability(&member.name) {
-                Some(own) => own,
-                None if self.stranger(member).is_some() => Availability::default(),
-                None if self.has_promise(&member.name) => Availability {
-                    primary: true,
-                    runs: true,
-                    ..Availability::default()
-                },
-                None => member.availability,
-            };
-        let find = |name: &MemberName| seen.members.iter().find(|member| member.name == *name);
-        let holder = match &seen.leader {
-            Some((name, _)) => find(name),
+    /// A member's availability, from the best source that there is.
+    fn availability(&self, member: &ListedMember) -> Availability {
+        match self.self_reported_availability(&member.name) {
+            Some(own) => own,
+            None if self.stranger(member).is_some() => Availability::default(),
+            None if self.has_promise(&member.name) => Availability {
+                primary: true,
+                runs: true,
+                ..Availability::default()
+            },
+            None => member.availability,
+        }
+    }
+
+    /// The member that leads.
+    fn holder(&self) -> Option<&ListedMember> {
+        let seen = self.latest()?;
+        match &seen.leader {
+            Some((name, _)) => seen.members.iter().find(|member| member.name == *name),
             // In a paused cluster and in failsafe mode, the primary keeps running without the key.
             None => self.members().find(|member| {
                 member.address.is_some()
                     && (self.self_reported_availability(&member.name))
                         .map_or_else(|| self.has_promise(&member.name), |own| own.primary)
             }),
+        }
+    }
+
+    pub fn routes(&self, rules: Rules) -> Routes {
+        let Some(seen) = self.latest() else {
+            return Routes::default();
         };
+        let availability = |member: &ListedMember| self.availability(member);
+        let find = |name: &MemberName| seen.members.iter().find(|member| member.name == *name);
+        let holder = self.holder();
         let primary = holder.filter(|member| availability(member).primary);
         let is_near = |lag| rules.maximum_lag.is_none_or(|most| lag <= most);
         let mut replicas: Vec<Backend> = (seen.members.iter())
             .filter(|member| holder.is_none_or(|holder| holder.name != member.name))
             .filter(|member| availability(member).replica && is_near(availability(member).lag))
+            .filter(|member| !self.stale.contains(&member.name))
             .filter_map(backend)
             .collect();
         if replicas.is_empty() && rules.read_from_primary {
@@ -576,8 +592,11 @@ impl RoutingState {
             .iter()
             .filter(|member| availability(member).runs);
         let servers = running.filter_map(backend).collect();
+        let stale = (seen.members.iter())
+            .filter(|member| availability(member).replica && self.stale.contains(&member.name));
         let members = seen.members.iter().map(|member| member.name.clone());
         let is_sorted = |name: &MemberName| find(name).is_none_or(|it| !availability(it).missorted);
+        let keeps_readers = |name: &MemberName| is_sorted(name) && !self.stale.contains(name);
         Routes {
             primary: primary.and_then(backend),
             stopping_primary: holder
@@ -590,8 +609,9 @@ impl RoutingState {
             draining: (self.ours().filter(|it| it.is_connected))
                 .filter_map(|it| Some((it.itself.as_ref()?.0.clone(), it.spared_ports.clone()?)))
                 .collect(),
+            stale: stale.map(|member| member.name.clone()).collect(),
             writers: Some(writers),
-            readers: Some(members.chain(heard).filter(is_sorted).collect()),
+            readers: Some(members.chain(heard).filter(keeps_readers).collect()),
         }
     }
 }

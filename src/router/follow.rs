@@ -126,6 +126,7 @@ impl Follower {
                     tokio::spawn(listening).abort_handle()
                 });
             }
+            let stale_due = routing.find_stale_standbys(clock::now());
             let mut routes = routing.routes(self.rules);
             routes
                 .backends_mut()
@@ -133,7 +134,7 @@ impl Follower {
             // The clients of a router without a member may have no other host to go to.
             let (is_alone, now) = (self.agent.is_some() && routing.is_alone(), clock::now());
             routes.is_partitioned = partition.next(is_alone, routes.primary.is_some(), now);
-            let change_due = partition.changes_in(now);
+            let change_due = partition.changes_in(now).into_iter().chain(stale_due).min();
             self.members.send_replace(routing.member_count());
             let known = RoutingSummary {
                 scope: routing.scope().to_owned(),
@@ -315,6 +316,9 @@ fn log_change(before: &Routes, after: &Routes) {
             Some(primary) => tracing::info!("connections to the primary go to {primary}"),
             None => tracing::info!("connections to the primary wait: there is none"),
         }
+    }
+    for member in after.stale.difference(&before.stale) {
+        tracing::info!("{member} gets no readers until it streams the leader's WAL");
     }
     if replicas(before) != replicas(after) {
         match replicas(after).as_str() {

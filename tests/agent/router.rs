@@ -415,6 +415,54 @@ fn readers_leave_a_replica_that_was_promoted_when_there_is_another() {
     }
 }
 
+#[test]
+fn readers_leave_a_standby_that_does_not_stream() {
+    short_lease();
+    let (cluster, ports) = start(3);
+    let leader = &cluster.nodes[cluster.await_primary()];
+    let port = ports[0].replica;
+    let standbys = cluster.others(cluster.await_primary());
+    let (cut, other) = (&cluster.nodes[standbys[0]], &cluster.nodes[standbys[1]]);
+    let servers = || [(); 4].map(|()| ask(port, "", "SHOW port"));
+    let has_readers = |node: &Node| servers().contains(&node.port.to_string());
+    wait_until("both standbys get readers", TIMEOUT, || {
+        has_readers(cut) && has_readers(other)
+    });
+    let mut sessions =
+        [(); 2].map(|()| psql(port, "application_name=reader", "SELECT pg_sleep(600)"));
+    let count = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'reader' AND state = 'active'";
+    wait_until("each standby has a session", TIMEOUT, || {
+        cut.query(count) == "1" && other.query(count) == "1"
+    });
+
+    // The other standby keeps the connection that it has.
+    leader.query("ALTER ROLE replicator NOLOGIN");
+    leader.query(&format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE application_name = '{}'",
+        cut.name
+    ));
+    let mut ended = None;
+    wait_until("one session is closed", TIMEOUT, || {
+        ended = (sessions.iter_mut()).position(|it| it.try_wait().unwrap().is_some());
+        ended.is_some()
+    });
+    assert_eq!(servers(), [(); 4].map(|()| other.port.to_string()));
+    assert_eq!(cut.status_of("/replica"), Some(200));
+    for (at, mut session) in sessions.into_iter().enumerate() {
+        if ended == Some(at) {
+            let said = said(session);
+            assert!(said.contains("does not stream the leader's WAL"), "{said}");
+        } else {
+            assert!(session.try_wait().unwrap().is_none());
+            session.kill().unwrap();
+            session.wait().unwrap();
+        }
+    }
+
+    leader.query("ALTER ROLE replicator LOGIN");
+    wait_until("it gets readers again", TIMEOUT, || has_readers(cut));
+}
+
 /// A standalone `howdah router`.
 struct StandaloneRouter {
     process: Child,

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use howdah_core::cluster::{Cluster, Initialize, Member, lag};
-use howdah_core::types::{MemberName, PgState, Revision, Role, SystemId};
+use howdah_core::cluster::{Cluster, Initialize, Member, Tags, agent_version, lag};
+use howdah_core::types::{MemberName, PgState, ReplicationState, Revision, Role, SystemId};
+
+/// The first version of Patroni whose members publish their `replication_state`.
+const PUBLISHES_REPLICATION_STATE: (u32, u32, u32) = (3, 0, 4);
 
 /// Finds the host and port in a member's `conn_url`.
 type AddressOf = fn(&str) -> Option<(String, u16)>;
@@ -42,6 +45,8 @@ pub struct Availability {
     pub isolated: bool,
     /// The member's system does not sort text as the indexes do, so its queries would miss rows.
     pub missorted: bool,
+    /// See [`gets_wal`].
+    pub gets_wal: Option<bool>,
     /// The bytes of WAL that the member has not replayed.
     pub lag: u64,
 }
@@ -58,6 +63,10 @@ pub struct ClusterSnapshot {
     pub members: Vec<ListedMember>,
     /// The cluster's `drain_timeout`, if it is set.
     pub drain_timeout: Option<Duration>,
+    /// The cluster's `ttl`. It is `None` in a snapshot from a member of 0.4.0, which does not say who streams either.
+    pub ttl: Option<Duration>,
+    /// The holder of the leader key leads a standby cluster.
+    pub has_standby_leader: bool,
 }
 
 /// One member, as its document in the store describes it.
@@ -68,6 +77,8 @@ pub struct ListedMember {
     pub address: Option<(String, u16)>,
     /// The URL of the member's REST API.
     pub api_url: Option<String>,
+    /// The standby from which the member streams, by its tag `replicatefrom`.
+    pub cascades_from: Option<MemberName>,
     /// The availability according to the member's document.
     pub availability: Availability,
 }
@@ -92,8 +103,26 @@ impl ClusterSnapshot {
                 (cluster.primaries.fork.as_ref()).map_or_else(String::new, |it| it.id.clone()),
             ),
             drain_timeout: None,
+            ttl: None,
+            has_standby_leader: (cluster.leader_member())
+                .is_some_and(|it| it.role == Some(Role::StandbyLeader)),
         }
     }
+}
+
+/// Whether a member gets WAL as it is meant to: it streams, or its tag `nostream` makes it follow the archive. `answered` says whether its last status
+/// query succeeded. Returns `None` for a running server that could not be asked, which may well stream.
+#[must_use]
+pub fn gets_wal(
+    tags: &Tags,
+    state: PgState,
+    answered: bool,
+    replication: Option<ReplicationState>,
+) -> Option<bool> {
+    if tags.nostream || replication == Some(ReplicationState::Streaming) {
+        return Some(true);
+    }
+    (answered || state != PgState::Running).then_some(false)
 }
 
 /// Describes a member from its document. Routers use this while they get no report from the member itself.
@@ -101,8 +130,13 @@ fn listed(cluster: &Cluster, member: &Member, address_of: AddressOf) -> ListedMe
     let runs = member.state == Some(PgState::Running) && !member.is_missorted;
     let leads = cluster.is_led_by(&member.name);
     let replayed = member.replay_lsn.or(member.xlog_location);
+    let tells = agent_version(member).is_some_and(|it| it >= PUBLISHES_REPLICATION_STATE);
+    let answered = member.xlog_location.is_some();
+    let upstream = (cluster.upstream_of(member))
+        .filter(|it| !cluster.is_led_by(&it.name) && !member.tags.nostream);
     ListedMember {
         name: member.name.clone(),
+        cascades_from: upstream.map(|it| it.name.clone()),
         address: (member.conn_url.as_deref()).and_then(address_of),
         api_url: member.api_url.clone(),
         availability: Availability {
@@ -115,6 +149,9 @@ fn listed(cluster: &Cluster, member: &Member, address_of: AddressOf) -> ListedMe
             draining: false,
             isolated: false,
             missorted: member.is_missorted,
+            gets_wal: (member.state.filter(|_| tells)).and_then(|state| {
+                gets_wal(&member.tags, state, answered, member.replication_state)
+            }),
             lag: replayed.map_or(0, |replayed| lag::behind_optime(cluster, replayed)),
         },
     }

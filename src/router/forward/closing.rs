@@ -15,6 +15,9 @@ impl Forwarder {
             Port::Primary => {
                 format!("terminating connection: {member} is not the primary any more")
             }
+            Port::Replica if self.routes.stale.contains(member) => {
+                format!("terminating connection: {member} does not stream the leader's WAL")
+            }
             Port::Replica => format!("terminating connection: {member} has left the cluster"),
         };
         self.dismiss(key, text, CloseReason::Deposed);

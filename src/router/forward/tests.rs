@@ -69,6 +69,7 @@ impl Router {
                 name: MemberName::new(*name).unwrap(),
                 address: Some((address.ip().to_string(), address.port())),
                 api_url: None,
+                cascades_from: None,
                 availability: Availability {
                     primary: at == 0 && !self.is_closed,
                     replica: at > 0,
@@ -76,6 +77,7 @@ impl Router {
                     draining: at == 0 && self.is_closed && self.is_draining,
                     isolated: false,
                     missorted: false,
+                    gets_wal: None,
                     lag: 0,
                 },
             }
@@ -89,6 +91,8 @@ impl Router {
             system_ids: None,
             members,
             drain_timeout: None,
+            ttl: None,
+            has_standby_leader: false,
         });
         let report = Report {
             failsafe: Vec::new(),

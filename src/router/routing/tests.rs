@@ -1,5 +1,7 @@
 //! Tests of the routes that result from the members' reports.
 
+mod stale;
+
 use std::collections::BTreeMap;
 
 use howdah_core::types::{MemberName, Revision, SystemId};
@@ -19,6 +21,7 @@ const PRIMARY: Availability = Availability {
     draining: false,
     isolated: false,
     missorted: false,
+    gets_wal: None,
     lag: 0,
 };
 const REPLICA: Availability = Availability {
@@ -28,6 +31,7 @@ const REPLICA: Availability = Availability {
     draining: false,
     isolated: false,
     missorted: false,
+    gets_wal: None,
     lag: 0,
 };
 const STOPS: Availability = Availability {
@@ -37,6 +41,7 @@ const STOPS: Availability = Availability {
     draining: false,
     isolated: false,
     missorted: false,
+    gets_wal: None,
     lag: 0,
 };
 
@@ -56,6 +61,7 @@ fn store(leader: Option<(&str, u64)>) -> Option<ClusterSnapshot> {
         name: name(member),
         address: Some((member.to_owned(), 5432)),
         api_url: Some(format!("http://{member}:8008/patroni")),
+        cascades_from: None,
         availability: if leader.is_some_and(|(leader, _)| leader == member) {
             PRIMARY
         } else {
@@ -68,6 +74,8 @@ fn store(leader: Option<(&str, u64)>) -> Option<ClusterSnapshot> {
         system_ids: Some(vec![id(1)]),
         members: ["a", "b", "c"].map(listed).into(),
         drain_timeout: None,
+        ttl: None,
+        has_standby_leader: false,
     })
 }
 

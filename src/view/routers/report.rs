@@ -5,21 +5,25 @@ use std::time::Duration;
 
 use howdah_config::value;
 use howdah_core::cluster::Cluster;
+use howdah_core::lease::DEFAULT_TTL;
 use howdah_core::types::{MemberName, Revision, SystemId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::topology;
 
-pub use howdah_member::routing::{Availability, ClusterSnapshot, ListedMember, Report};
+pub use howdah_member::routing::{Availability, ClusterSnapshot, ListedMember, Report, gets_wal};
 
 /// Extracts what routers need from a snapshot of the store.
 #[must_use]
 pub fn snapshot(cluster: &Cluster) -> ClusterSnapshot {
+    let seconds = |name: &str| {
+        let seconds = value::to_integer(cluster.config.as_ref()?.data.get(name)?)?;
+        Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+    };
     ClusterSnapshot {
-        drain_timeout: (cluster.config.as_ref())
-            .and_then(|config| value::to_integer(config.data.get("drain_timeout")?))
-            .map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))),
+        drain_timeout: seconds("drain_timeout"),
+        ttl: Some(seconds("ttl").unwrap_or(DEFAULT_TTL)),
         ..ClusterSnapshot::of(cluster, topology::postgres_address)
     }
 }
@@ -35,6 +39,8 @@ struct AvailabilityDocument {
     /// The last release does not send it.
     #[serde(default)]
     missorted: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    gets_wal: Option<bool>,
     lag: u64,
 }
 
@@ -62,6 +68,10 @@ struct SeenDocument {
     members: Vec<ListedDocument>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     drain_timeout: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ttl: Option<u64>,
+    #[serde(default)]
+    has_standby_leader: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -70,6 +80,8 @@ struct ListedDocument {
     host: Option<String>,
     port: Option<u16>,
     api_url: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cascades_from: Option<String>,
     #[serde(flatten, with = "AvailabilityDocument")]
     availability: Availability,
 }
@@ -82,6 +94,7 @@ pub fn text(report: &Report) -> String {
         host: member.address.as_ref().map(|(host, _)| host.clone()),
         port: member.address.as_ref().map(|(_, port)| *port),
         api_url: member.api_url.clone(),
+        cascades_from: member.cascades_from.as_ref().map(MemberName::to_string),
         availability: member.availability,
     };
     let document = Document {
@@ -99,6 +112,8 @@ pub fn text(report: &Report) -> String {
             fork: seen.fork.clone(),
             members: seen.members.iter().map(listed).collect(),
             drain_timeout: seen.drain_timeout.map(|limit| limit.as_secs()),
+            ttl: seen.ttl.map(|ttl| ttl.as_secs()),
+            has_standby_leader: seen.has_standby_leader,
         }),
     };
     serde_json::to_string(&document).unwrap_or_default()
@@ -113,6 +128,7 @@ pub fn parse(text: &str) -> Option<Report> {
             name: MemberName::new(member.name).ok()?,
             address: member.host.zip(member.port),
             api_url: member.api_url,
+            cascades_from: member.cascades_from.and_then(|it| MemberName::new(it).ok()),
             availability: member.availability,
         })
     };
@@ -131,6 +147,8 @@ pub fn parse(text: &str) -> Option<Report> {
             fork: seen.fork,
             members: seen.members.into_iter().filter_map(listed).collect(),
             drain_timeout: seen.drain_timeout.map(Duration::from_secs),
+            ttl: seen.ttl.map(Duration::from_secs),
+            has_standby_leader: seen.has_standby_leader,
         }),
     })
 }
@@ -185,6 +203,7 @@ mod tests {
             draining: true,
             isolated: false,
             missorted: true,
+            gets_wal: Some(false),
             lag: 7,
         };
         let mut report = Report {
@@ -198,11 +217,14 @@ mod tests {
                 fork: Some("f".to_owned()),
                 leader: Some((name("a"), Revision(77))),
                 drain_timeout: Some(Duration::from_secs(9)),
+                ttl: Some(Duration::from_secs(30)),
+                has_standby_leader: true,
                 system_ids: Some(vec!["7000000000000000001".parse().unwrap()]),
                 members: vec![ListedMember {
                     name: name("b"),
                     address: Some(("db2".to_owned(), 5432)),
                     api_url: Some("http://db2:8008/patroni".to_owned()),
+                    cascades_from: Some(name("c")),
                     availability,
                 }],
             }),

@@ -59,6 +59,7 @@ impl Published {
             name: name.clone(),
             address,
             api_url: Some(api_url.to_owned()),
+            cascades_from: None,
             availability: Availability::default(),
         };
         let failsafe = match agent.failsafe.promise_lock.given(now).map(|it| it.promise) {

@@ -39,6 +39,10 @@ pub trait Environment {
     fn is_in_memory(&self, _path: &Path) -> bool {
         false
     }
+    /// If this data directory lies in an unnamed volume, the empty volumes that the user has mounted beside it, below [`VOLUME`].
+    fn empty_volumes_beside(&self, _data_dir: &Path) -> Vec<PathBuf> {
+        Vec::new()
+    }
     /// Whether files can be made in this directory.
     fn may_write(&self, _directory: &Path) -> bool {
         true
@@ -91,11 +95,16 @@ pub fn pgdata(environment: &dyn Environment) -> Option<String> {
         Err(error) => error.kind() == std::io::ErrorKind::IsADirectory,
     };
     let official = format!("{VOLUME}/{major}/docker");
+    // That image's data directory would lie in a volume at `/var/lib/postgresql/18`, and ours beside it.
+    let has_volume_above = || {
+        let volumes = environment.empty_volumes_beside(Path::new(DATA_DIR));
+        volumes.contains(&Path::new(VOLUME).join(&major)) && !exists(&format!("{DATA_DIR}.lock"))
+    };
     let is_official = variables.contains_key(super::IN_CONTAINER)
         && given.as_deref() == Some(DATA_DIR)
         && is_official_data_dir(Path::new(&official))
         && !exists(&format!("{DATA_DIR}/PG_VERSION"))
-        && exists(&official);
+        && (exists(&official) || has_volume_above());
     if is_official { Some(official) } else { given }
 }
 
@@ -120,6 +129,17 @@ impl Environment for ProcessEnvironment {
             .ancestors()
             .find_map(|path| rustix::fs::statfs(path).ok());
         nearest.is_some_and(|found| found.f_type == 0x0102_1994)
+    }
+
+    fn empty_volumes_beside(&self, data_dir: &Path) -> Vec<PathBuf> {
+        // A first start in the layout of the image `postgres` makes `docker.lock` before `docker`, and must make the same choice if it is repeated.
+        let is_no_content = |name: &str| name == "lost+found" || name.starts_with("docker.");
+        let mut volumes = howdah_support::mounts::volumes_beside(data_dir, Path::new(VOLUME));
+        volumes.retain(|volume| {
+            let mut entries = std::fs::read_dir(volume).into_iter().flatten().flatten();
+            volume.is_dir() && entries.all(|it| is_no_content(&it.file_name().to_string_lossy()))
+        });
+        volumes
     }
 
     fn may_write(&self, directory: &Path) -> bool {

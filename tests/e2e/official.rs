@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::cluster::TIMEOUT;
+use crate::cluster::{TIMEOUT, fails};
 use crate::docker::{
     Container, Lab, docker, docker_output, image, image_of_major, try_run_once, wait_until,
 };
@@ -125,6 +125,58 @@ fn the_data_directory_may_be_the_only_volume_and_outlives_its_container() {
         assert!(members.contains("0123456789ab"), "{members}");
         assert!(!members.contains("ba9876543210"), "{members}");
         second.stop();
+    }
+}
+
+/// Starts the image with these options, runs the statement, and stops it. The next container gets another unnamed volume.
+fn run_statement(lab: &Lab, name: &str, image: &str, options: &[&str], statement: &str) -> String {
+    let options = [&["--env=POSTGRES_PASSWORD=secret"], options].concat();
+    let container = lab.run(name, image, &options, &[]);
+    wait_until("it is healthy", TIMEOUT, || health(&container) == "healthy");
+    let answer = ask(&container, "postgres", statement).unwrap();
+    container.stop();
+    answer
+}
+
+#[test]
+fn no_database_is_created_in_the_unnamed_volume_beside_an_empty_one() {
+    let lab = Lab::new("beside");
+    let place = "/var/lib/postgresql/17/data";
+    let mount = format!("--volume={}:{place}", lab.volume("data"));
+    let refused = lab.run(
+        "refused",
+        &image(),
+        &["--env=POSTGRES_PASSWORD=secret", &mount],
+        &[],
+    );
+    let (_, log) = fails(&refused, TIMEOUT);
+    let remedy = format!("PGDATA={place}/data");
+    assert!(log.contains(&remedy), "{log}");
+    let options = [&*mount, "-e", &remedy];
+    run_statement(&lab, "first", &image(), &options, "CREATE TABLE kept ()");
+    run_statement(&lab, "second", &image(), &options, "TABLE kept");
+
+    // The official image keeps its data in `18/docker`, so it works with this mount.
+    let mount = format!("--volume={}:/var/lib/postgresql/18", lab.volume("newer"));
+    let newer = image_of_major(18);
+    run_statement(&lab, "third", &newer, &[&mount], "CREATE TABLE kept ()");
+    run_statement(&lab, "fourth", &newer, &[&mount], "TABLE kept");
+}
+
+#[test]
+fn a_volume_that_has_another_purpose_is_no_obstacle() {
+    let lab = Lab::new("purpose");
+    let mount = |name: &str, place: &str| {
+        format!("--volume={}:/var/lib/postgresql{place}", lab.volume(name))
+    };
+    let for_wal = "--env=POSTGRES_INITDB_WALDIR=/var/lib/postgresql/wal".to_owned();
+    for (name, options) in [
+        ("named", [mount("wal", "/wal"), for_wal]),
+        ("kept", [mount("dumps", "/dumps"), mount("top", "")]),
+    ] {
+        let options = options.each_ref().map(String::as_str);
+        let used = run_statement(&lab, name, &image(), &options, "SHOW data_directory");
+        assert_eq!(used, "/var/lib/postgresql/data");
     }
 }
 

@@ -11,6 +11,7 @@ use howdah_postgres::creation::scripts;
 use howdah_postgres::directory::{self, Contents, misplaced};
 use howdah_postgres::files::write;
 use howdah_postgres::upkeep::collations;
+use serde_json::Value;
 
 /// Blocking. Fails if a new cluster would hide the user's data, or be one of several that were meant to be one.
 pub(super) fn examine(config: &Config, settings: &Settings) -> anyhow::Result<()> {
@@ -23,6 +24,14 @@ pub(super) fn examine(config: &Config, settings: &Settings) -> anyhow::Result<()
         && config.local_postgresql("data_dir").is_none()
     {
         misplaced::check_other_images(data_dir)?;
+    }
+    if is_image {
+        let setting = match config.local_postgresql("data_dir") {
+            Some(_) => "PATRONI_POSTGRESQL_DATA_DIR",
+            None => "PGDATA",
+        };
+        let values = setting_values(config);
+        misplaced::check_empty_volumes(data_dir, setting, &values, &ProcessEnvironment)?;
     }
     let has_data = matches!(directory::contents(data_dir), Ok(Contents::Cluster(_)));
     let is_new = !directory::has_been_served(data_dir);
@@ -61,6 +70,19 @@ pub(super) fn examine(config: &Config, settings: &Settings) -> anyhow::Result<()
         Ok(_) | Err(_) => {}
     }
     Ok(())
+}
+
+/// The texts in which a setting can give a volume a purpose, such as the WAL's directory or a backup repository.
+fn setting_values(config: &Config) -> Vec<String> {
+    let mut variables = ProcessEnvironment.variables();
+    // `postgresql.data_dir` overrides this one, and the image always sets it.
+    variables.remove("PGDATA");
+    let file = (config.local_postgresql("custom_conf")).and_then(Value::as_str);
+    let in_file = file.map(|it| server_files::read_with_includes(it.as_ref()));
+    (variables.into_values())
+        .chain([Value::Object(config.local.0.clone()).to_string()])
+        .chain(in_file.into_iter().flatten().map(|it| it.value))
+        .collect()
 }
 
 /// Names what users give a container in the belief that the server reads it.

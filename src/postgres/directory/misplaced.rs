@@ -43,12 +43,52 @@ fn is_unreadable(path: &Path) -> bool {
     path.is_dir() && fs::metadata(path.join("PG_VERSION")).is_err_and(denied)
 }
 
+/// Whether `data_dir` has no database, and no member has run there.
+fn is_new(data_dir: &Path) -> bool {
+    !data_dir.join("PG_VERSION").exists() && !with_suffix(data_dir, lock::SUFFIX).exists()
+}
+
+/// Fails if `data_dir` is new and lies in an unnamed volume, beside an empty volume that none of the `settings` names. The user believes that the
+/// database is in that volume. `setting` is the name of the setting that chooses the data directory.
+///
+/// # Errors
+/// Names the volume, and what to set.
+pub fn check_empty_volumes(
+    data_dir: &Path,
+    setting: &str,
+    settings: &[String],
+    environment: &dyn env::Environment,
+) -> anyhow::Result<()> {
+    if !is_new(data_dir) {
+        return Ok(());
+    }
+    let mut volumes = environment.empty_volumes_beside(data_dir).into_iter();
+    let Some(volume) = volumes.find(|it| !settings.iter().any(|text| names(text, it))) else {
+        return Ok(());
+    };
+    let volume = volume.display();
+    anyhow::bail!(
+        "an empty volume is mounted at {volume}, but a new database would be created beside it, in {}, which is in an unnamed volume and would be \
+         lost with this container. Mount the volume at {top} instead, or set {setting}={volume}/{DATA}. If that volume has another purpose, also \
+         mount one at {top}",
+        data_dir.display(),
+        top = env::VOLUME
+    )
+}
+
+/// Whether a setting's value has this directory or a path below it, as `cp %p /var/lib/postgresql/archive/%f` does.
+fn names(text: &str, directory: &Path) -> bool {
+    let directory = directory.to_string_lossy();
+    let continues_name = |it: char| it.is_alphanumeric() || "-_.".contains(it);
+    (text.split(&*directory).skip(1)).any(|rest| !rest.starts_with(continues_name))
+}
+
 /// Fails if `data_dir` is new and a volume is mounted where another image keeps its data. The database would not be in that volume.
 ///
 /// # Errors
 /// Says where the data is, and what to set.
 pub fn check_other_images(data_dir: &Path) -> anyhow::Result<()> {
-    if data_dir.join("PG_VERSION").exists() || with_suffix(data_dir, lock::SUFFIX).exists() {
+    if !is_new(data_dir) {
         return Ok(());
     }
     let mounted = OTHER_IMAGES
@@ -198,6 +238,13 @@ mod tests {
             let said = refusal(data_dir, &[cluster]).unwrap();
             assert!(said.contains(remedy), "{data_dir}, {cluster}: {said}");
         }
+    }
+
+    #[test]
+    fn a_setting_names_a_volume_only_by_its_whole_path() {
+        let is_named = |text| names(text, "/v/wal".as_ref());
+        assert!(is_named("/v/wal") && is_named("cp %p /v/wal/%f") && is_named("-X '/v/wal' -k"));
+        assert!(!is_named("/v/wal2") && !is_named("/v/wal.old/a") && !is_named("/v"));
     }
 
     #[test]

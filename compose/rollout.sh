@@ -27,9 +27,78 @@ program() {
     docker inspect -f '{{index .Config.Labels "org.opencontainers.image.title"}} {{json .Path}} {{json .Args}}' "$1" | sed -E 's/[^" ]*\.ya?ml//g'
 }
 
-# awaited_jobs OPTION…: prints the services that must have run to their end before a member starts.
+# routes_or_stores CONTAINER…: succeeds if one of them runs Howdah's router, a witness, etcd, Consul or ZooKeeper.
+routes_or_stores() {
+    for container; do
+        [ "$(docker inspect -f '{{.State.Running}}' "$container")" = true ] || continue
+        processes=$(docker top "$container") || stop "docker top cannot list the processes of $container" "Nothing was replaced."
+        # The command follows the column with the CPU time.
+        if echo "$processes" | grep -Eq '[0-9]s? +([^ ]*/)?(howdah (router|raft-controller)|patroni_raft_controller|etcd|consul agent|java .*zookeeper.*)( |$)'; then
+            return 0
+        fi
+    done
+    return 1
+}
+
+# networks SERVICE OPTION…: prints the networks of its present container.
+networks() {
+    container=$1
+    shift
+    container=$(compose "$@" ps -q "$container" | head -n 1)
+    # shellcheck disable=SC2016  # the variables are the template's
+    docker inspect -f '{{range $name, $_ := .NetworkSettings.Networks}}{{println $name}}{{end}}' "$container" | grep .
+}
+
+# new_networks SERVICE OPTION…: prints the networks that the file gives it.
+new_networks() {
+    wanted=$1
+    shift
+    project=$(docker inspect -f '{{index .Config.Labels "com.docker.compose.project"}}' "$(compose "$@" ps -q "$wanted" | head -n 1)")
+    # Compose 1 leaves out the network `default`, and the names that follow from the project's.
+    compose "$@" config | tr -d "'\"" | awk -v wanted="$wanted" -v project="$project" '
+        { key = $1; sub(/:$/, "", key) }
+        /^[^ ]/ { section = key }
+        /^  [^ ]/ { entry = key }
+        /^    [^ ]/ { field = key }
+        section == "networks" && /^    name: / { names[entry] = $2 }
+        section != "services" || entry != wanted { next }
+        /^    network_mode: / { mode = $2 }
+        field == "networks" && /^      [^ ]/ { used[++count] = key }
+        END {
+            if (mode) { print (mode == "default" ? "bridge" : mode); exit }
+            if (!count) used[++count] = "default"
+            for (n = 1; n <= count; n++) print ((used[n] in names) ? names[used[n]] : project "_" used[n])
+        }'
+}
+
+# overlap LINES LINES: succeeds if one line is in both.
+overlap() {
+    [ -n "$1" ] && echo "$2" | grep -qxF -e "$1"
+}
+
+# refuse_other_network OPTION…: stops if a container that is replaced alone could not reach the others.
+refuse_other_network() {
+    remedy="Nothing was replaced. Run 'docker compose down' and 'docker compose up -d', which stops all members for a while. To avoid that, add a network
+with a new name to the services and roll that out. Then remove the old network from them, and roll out again."
+    # Compose stops the service, and then fails to remove the network that the others use. Versions without --dry-run never remove one.
+    # shellcheck disable=SC2086  # lists
+    changed=$(compose "$@" --dry-run --progress plain up --no-start --no-deps $members $singles 2>&1 | sed -n 's/.*Network  *\([^ ]*\)  *Removing.*/\1/p' | head -n 1)
+    [ -z "$changed" ] || stop "the network $changed has changed, and Compose cannot replace it while members use it" "$remedy"
+    for service in $members $singles; do
+        old=$(networks "$service" "$@" || true) new=$(new_networks "$service" "$@")
+        [ -n "$(echo "$old" | grep -vxF -e "$new" || true)" ] || continue
+        for other in $members $singles; do
+            theirs=$(networks "$other" "$@" || true)
+            if [ "$other" != "$service" ] && overlap "$old" "$theirs" && ! overlap "$new" "$theirs"; then
+                stop "the network of $service has changed, so its new container would not reach $other" "$remedy"
+            fi
+        done
+    done
+}
+
+# awaited_jobs OPTION…: prints the services that must have run to their end before a member, a router or a node of the store starts.
 awaited_jobs() {
-    compose "$@" config | tr -d ":'\"" | awk -v members="$members " '
+    compose "$@" config | tr -d ":'\"" | awk -v members="$members$singles " '
         /^  [^ ]/ { is_member = index(members, " " $1 " ") }
         /^      [^ ]/ { needed = $1 }
         /^        condition service_completed_successfully$/ && is_member && !seen[needed]++ { print needed }'
@@ -75,12 +144,25 @@ await() {
     done
 }
 
+# await_health SERVICE OPTION…: waits until its containers' health checks pass. Compose does not wait for a service that it was not given.
+await_health() {
+    awaited=$1 end=$(($(date +%s) + ${TIMEOUT:-300}))
+    shift
+    for container in $(compose "$@" ps -q "$awaited"); do
+        while docker inspect -f '{{if .State.Health}}{{.State.Health.Status}}{{end}}' "$container" | grep -qxE 'starting|unhealthy'; do
+            [ "$(date +%s)" -lt "$end" ] || stop "$awaited is not healthy"
+            sleep 1
+        done
+    done
+}
+
 services=$(compose "$@" config --services)
-members='' others='' programs='' found=0 listed=0
+members='' singles='' others='' programs='' found=0 listed=0
 for service in $services; do
     containers=$(compose "$@" ps -q "$service")
     first=$(echo "$containers" | head -n 1)
     # A router and a witness have no such path.
+    # shellcheck disable=SC2086  # a list
     if [ -n "$first" ] && answers "$first" patroni; then
         [ "$containers" = "$first" ] || stop "the service $service has several containers, which Compose would replace together" "Give each member a service."
         members="$members $service" found=$((found + 1)) programs="$programs$(program "$first")
@@ -88,6 +170,8 @@ for service in $services; do
         # shellcheck disable=SC2016  # the container's shell expands the variable
         hosts=$(docker exec "$first" sh -c 'echo "${PATRONI_MEMBERS:-}"' | tr , ' ' | wc -w)
         [ "$hosts" -le "$listed" ] || listed=$hosts
+    elif routes_or_stores $containers; then
+        singles="$singles $service"
     else
         others="$others $service"
     fi
@@ -96,11 +180,13 @@ done
 [ "$found" -ge "$listed" ] ||
     stop "only $found of the $((listed)) members in PATRONI_MEMBERS run in this project:$members"
 # An external store forgets a member that is down, so only its container tells of it.
-for service in $others; do
+for service in $singles $others; do
     for container in $(compose "$@" ps -a -q "$service"); do
         if printf %s "$programs" | grep -qxF -e "$(program "$container")"; then stop "the member $service does not answer"; fi
     done
 done
+
+refuse_other_network "$@"
 
 # A changed member may need what its job makes, such as a file with a password.
 for job in $(awaited_jobs "$@"); do
@@ -123,9 +209,18 @@ while [ -n "$left" ]; do
     echo "rollout.sh: $next is ready"
 done
 
-# These may be routers, or nodes of the store.
-for next in $others; do
+for next in $singles; do
     compose "$@" up -d --no-deps "$next"
+    await_health "$next" "$@"
     await "${TIMEOUT:-300}" '' "$@"
 done
+
+# Compose keeps the order and the conditions among the services that it is given. Without --no-deps, Compose 1 would also replace all members at once
+# if they depend on a service that has changed.
+if [ -n "$others" ]; then
+    # shellcheck disable=SC2086  # a list
+    compose "$@" up -d --no-deps $others ||
+        stop "Compose could not bring the other services up" "Its output is above. The members, the routers and the store are up to date."
+    await "${TIMEOUT:-300}" '' "$@"
+fi
 echo "rollout.sh: all services are up to date"

@@ -1,4 +1,4 @@
-//! `compose/rollout.sh` from the last release, and with an external store.
+//! `compose/rollout.sh` from the last release, with an external store, beside an application, and with a changed network.
 
 use std::fs;
 
@@ -83,4 +83,84 @@ fn a_member_that_an_external_store_has_forgotten_is_missed() {
     demo.roll_out().unwrap();
     assert!(containers().iter().all(|it| !before.contains(it)));
     demo.sql("demo", "CREATE TABLE written ()").unwrap();
+}
+
+/// One member and a router, with an application that waits for its migration.
+fn shop(release: u32, migration: &str) -> String {
+    let image = image();
+    format!(
+        "services:
+  db:
+    image: {image}
+    environment: {{POSTGRES_PASSWORD: demo}}
+    networks: [default]
+  router:
+    image: {image}
+    command: [howdah, router]
+    environment: {{PATRONI_ROUTER_MEMBERS: 'db:8008', RELEASE: '{release}'}}
+    networks: [default]
+  shop:
+    image: {image}
+    stop_signal: SIGKILL
+    entrypoint: [sh, -c, 'echo release {release}; exec sleep 600']
+    depends_on: {{migration: {{condition: service_completed_successfully}}}}
+  migration:
+    image: {image}
+    entrypoint: [sh, -c, 'sleep 2; {migration}']
+"
+    )
+}
+
+fn start_shop(name: &str) -> Checkout {
+    let demo = Checkout::new(name, "");
+    demo.write_file(&shop(1, "true"));
+    demo.compose("up -d").unwrap();
+    wait_until("the member leads", PATIENCE, || {
+        demo.compose("exec -T db howdah healthcheck primary")
+            .is_ok()
+    });
+    demo
+}
+
+#[test]
+fn an_application_starts_only_after_its_migration() {
+    let demo = start_shop("migration");
+    let runs = |release: &str| demo.compose("logs shop").unwrap().contains(release);
+    let router = || demo.compose("ps -q router").unwrap();
+    let before = router();
+    demo.write_file(&shop(2, "false"));
+    let refused = demo.roll_out().unwrap_err();
+    assert!(refused.contains("the other services"), "{refused}");
+    assert!(!runs("release 2") && router() != before, "{refused}");
+    demo.write_file(&shop(3, "true"));
+    demo.roll_out().unwrap();
+    wait_until("the application runs", PATIENCE, || runs("release 3"));
+}
+
+#[test]
+fn a_network_is_replaced_only_in_two_steps() {
+    let demo = start_shop("network");
+    let with = |networks: &str| {
+        let file = shop(1, "true").replace("[default]", networks);
+        demo.write_file(&format!("{file}networks: {{second: {{}}}}\n"));
+        demo.roll_out()
+    };
+    let containers = || ["db", "router"].map(|it| demo.compose(&format!("ps -q {it}")).unwrap());
+    let before = containers();
+    let refused = with("[second]").unwrap_err();
+    assert!(refused.contains("network of db has changed"), "{refused}");
+    demo.write_file(&format!(
+        "{}networks: {{default: {{internal: true}}}}\n",
+        shop(1, "true")
+    ));
+    // Compose 1 refuses this itself.
+    let refused = demo.roll_out().unwrap_err();
+    assert!(refused.contains("has changed"), "{refused}");
+    assert_eq!(containers(), before);
+    demo.compose("exec -T db howdah healthcheck primary")
+        .unwrap();
+
+    with("[default, second]").unwrap();
+    with("[second]").unwrap();
+    assert!(containers().iter().all(|it| !before.contains(it)));
 }

@@ -49,13 +49,12 @@ fn is_new(data_dir: &Path) -> bool {
 }
 
 /// Fails if `data_dir` is new and lies in an unnamed volume, beside an empty volume that none of the `settings` names. The user believes that the
-/// database is in that volume. `setting` is the name of the setting that chooses the data directory.
+/// database is in that volume.
 ///
 /// # Errors
 /// Names the volume, and what to set.
 pub fn check_empty_volumes(
     data_dir: &Path,
-    setting: &str,
     settings: &[String],
     environment: &dyn env::Environment,
 ) -> anyhow::Result<()> {
@@ -69,8 +68,8 @@ pub fn check_empty_volumes(
     let volume = volume.display();
     anyhow::bail!(
         "an empty volume is mounted at {volume}, but a new database would be created beside it, in {}, which is in an unnamed volume and would be \
-         lost with this container. Mount the volume at {top} instead, or set {setting}={volume}/{DATA}. If that volume has another purpose, also \
-         mount one at {top}",
+         lost with this container. Mount the volume at {top} instead, or set PGDATA={volume}/{DATA} (or postgresql.data_dir, if you use that). \
+         If that volume has another purpose, also mount one at {top}",
         data_dir.display(),
         top = env::VOLUME
     )

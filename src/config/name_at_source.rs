@@ -27,3 +27,14 @@ pub fn of(config: &Config, document: &Map<String, Value>, me: &MemberName) -> St
     let name = name.and_then(|it| MemberName::new(it).ok());
     name.as_ref().unwrap_or(me).application_name().into_owned()
 }
+
+/// The default names of this member and of the listed ones, each of which may come to lead.
+#[must_use]
+pub fn of_members(config: &Config) -> Vec<String> {
+    let production = config.production.iter();
+    let listed = production.flat_map(|it| it.members.iter().map(|host| it.name_of(host)));
+    let members = listed
+        .filter_map(|it| MemberName::new(it).ok())
+        .chain([config.name.clone()]);
+    members.map(|it| of(config, &Map::new(), &it)).collect()
+}

@@ -171,6 +171,7 @@ impl Session<'_> {
             extensions: check::installed_extensions(&settings, version).await,
             is_production: true,
             name: name.as_deref(),
+            names_at_source: &howdah_config::name_at_source::of_members(&config),
         };
         let wanted = match &config.bootstrap.import {
             Some(import) => import.databases.clone(),

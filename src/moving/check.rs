@@ -44,6 +44,8 @@ pub struct Here<'a> {
     pub is_production: bool,
     /// The name of the move, whose own leftovers at the source are no obstacle.
     pub name: Option<&'a str>,
+    /// The `application_name`s under which the members would stream on the physical route.
+    pub names_at_source: &'a [String],
 }
 
 /// Lists the extensions that belong to these programs, without a server. Returns `None` if their directory is in none of the usual places.

@@ -59,6 +59,8 @@ pub struct NewCluster<'a> {
     /// The version of the binaries.
     pub version: PgVersion,
     pub is_production: bool,
+    /// The `application_name`s under which the members would stream from the source.
+    pub names_at_source: Vec<String>,
     /// The settings of PostgreSQL that are configured.
     pub parameters: &'a Parameters,
     /// The initial dynamic configuration. `None` if the store has one.
@@ -162,6 +164,7 @@ impl NewCluster<'_> {
             extensions: Some(extensions.into_iter().collect()),
             is_production: self.is_production,
             name,
+            names_at_source: &self.names_at_source,
         };
         let tools = Tools::connect(&import.from, inside).await?;
         let inventory =

@@ -125,3 +125,38 @@ fn roles_arrive_unchanged_whatever_their_texts_contain() {
     wait_until("the copy leads", TIMEOUT * 2, || node.is_primary());
     assert_eq!(roles(node), roles(old));
 }
+
+#[test]
+fn a_move_is_refused_while_the_source_would_count_it_as_a_synchronous_standby() {
+    let source = Cluster::start(1);
+    let old = &source.nodes[0];
+    let address = format!("postgresql://postgres:super@127.0.0.1:{}", old.port);
+    // A commit of the check's own must not wait for those standbys.
+    old.query("ALTER ROLE postgres SET synchronous_commit = local");
+    let checked = |names: &str| {
+        old.query(&format!(
+            "ALTER SYSTEM SET synchronous_standby_names = '{names}'"
+        ));
+        crate::restore::ctl(old, &["move", "check", &address]).unwrap_or_else(|said| said)
+    };
+    let is_refused = |said: &str, route: &str| {
+        let title = format!("The {route} route");
+        let part = said.split("\n\n").find(|it| it.starts_with(&title));
+        part.is_some_and(|it| {
+            !it.contains("is possible") && it.contains("list only the source's own standbys")
+        })
+    };
+    for (names, refused) in [
+        ("ANY 1 (a, *)", [true, true]),
+        ("a, Howdah_Move", [false, true]),
+        (&format!("FIRST 1 (a, {})", old.name), [true, false]),
+        ("a, \"b*\"", [false, false]),
+    ] {
+        let said = checked(names);
+        assert_eq!(
+            ["physical", "logical"].map(|it| is_refused(&said, it)),
+            refused,
+            "{names}: {said}"
+        );
+    }
+}

@@ -18,6 +18,9 @@ impl JobContext {
             settings: self.settings(),
             version: self.version,
             is_production: self.plan.effective.is_production,
+            names_at_source: (self.initial.as_deref())
+                .map(|(config, _)| howdah_config::name_at_source::of_members(config))
+                .unwrap_or_default(),
             parameters: &self.plan.effective.parameters,
             initial: self.initial.as_deref().map(|(_, initial)| initial),
             view: ViewReceiver::new(self.view.subscribe()),

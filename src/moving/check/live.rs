@@ -1,5 +1,6 @@
 //! What the two routes need beyond a copy.
 
+use howdah_core::ha::listed_standbys;
 use howdah_postgres::process::binaries::{self, ChildKind};
 
 use super::{Database, Here, LIVE, LOGICAL, PHYSICAL, SourceInventory, Way, listed};
@@ -49,15 +50,7 @@ impl SourceInventory {
                 self.note(LIVE, "the cutover closes the database postgres, which the source's own agent uses; run `patronictl pause` there before it");
             }
         }
-        let standbys = self.ask("SHOW synchronous_standby_names").await?.concat();
-        // The next reload brings what the files have, which only some logins may read.
-        let written = self.ask("SELECT setting FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND applied").await;
-        if standbys.contains('*') || written.is_ok_and(|it| it.concat().contains('*')) {
-            // A move that is under way rules the routes out, and its user must hear of this too.
-            self.note(super::ALL_WAYS, "synchronous_standby_names has *, so a move that follows becomes a synchronous standby: the source's commits may wait for it, and a failover there may lose those that only the move has confirmed; name the source's own standbys there first");
-        } else if !standbys.is_empty() {
-            self.note(&[PHYSICAL], format!("a member whose name is in the source's synchronous_standby_names, {standbys}, would confirm commits in that standby's place; give the members other names"));
-        }
+        self.check_synchronous_standbys(here).await?;
         if let Some(slots) = self.names("SELECT slot_name FROM pg_replication_slots WHERE active AND database IS NOT NULL AND slot_name !~ '^howdah_move'").await? {
             self.note(LIVE, format!("the cutover disconnects the consumers of these slots, which may miss the last changes: {slots}"));
         }
@@ -67,6 +60,30 @@ impl SourceInventory {
         }
         if ways.contains(&LOGICAL) {
             self.check_logical(here).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the source would not count the move as a synchronous standby. No failover at the source can elect the move, so it would lose the
+    /// commits that only the move has confirmed.
+    async fn check_synchronous_standbys(&mut self, here: &Here<'_>) -> anyhow::Result<()> {
+        let mut lists = self.ask("SHOW synchronous_standby_names").await?;
+        // The next reload brings what the files have, which only some logins may read.
+        let written = self.ask("SELECT setting FROM pg_file_settings WHERE name = 'synchronous_standby_names' AND applied").await;
+        lists.extend(written.unwrap_or_default());
+        let listed: Vec<String> = lists.iter().flat_map(|it| listed_standbys(it)).collect();
+        // A subscription streams under its own name.
+        let subscription = ["howdah_move".to_owned()];
+        for (way, ours) in [
+            (&[PHYSICAL], here.names_at_source),
+            (&[LOGICAL], &subscription[..]),
+        ] {
+            let is_ours = |name: &&String| {
+                *name == "*" || ours.iter().any(|it| it.eq_ignore_ascii_case(name))
+            };
+            if let Some(name) = listed.iter().find(is_ours) {
+                self.block(way, format!("synchronous_standby_names at the source has {name}, so the move would confirm the source's commits, and a failover there could lose them; list only the source's own standbys there, by their application_name in pg_stat_replication, and reload it"));
+            }
         }
         Ok(())
     }

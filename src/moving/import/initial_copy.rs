@@ -121,6 +121,7 @@ impl NewCluster<'_> {
                 extensions: check::installed_extensions(settings, self.version).await,
                 is_production: true,
                 name: Some(&record.name),
+                names_at_source: &self.names_at_source,
             };
             let inventory = SourceInventory::take(
                 Tools::connect(&import.from, settings).await?,

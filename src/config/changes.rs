@@ -9,6 +9,9 @@ use super::{env, same_setting, value};
 
 type Document = Map<String, Value>;
 
+/// The parameters with which PostgreSQL can lose commits. They are turned off for a bulk load or a test, and must end with their variable.
+const DURABILITY_PARAMETERS: [&str; 3] = ["fsync", "full_page_writes", "synchronous_commit"];
+
 /// One value of the dynamic configuration. The path is a list, because a parameter's name may have dots.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Setting {
@@ -42,19 +45,13 @@ impl Untried {
     /// Whether its variable is gone.
     #[must_use]
     pub fn is_withdrawn(&self, variables: &Document) -> bool {
-        self.written.value_in(variables).is_none()
+        self.written.is_withdrawn(variables)
     }
 
     /// Puts the previous value back, unless somebody has changed the setting since. Returns a description for the log.
     pub fn take_back(&self, cluster: &mut Document) -> Option<String> {
         let Untried { written, before } = self;
-        let (last, above) = (written.path.split_last()).filter(|_| written.holds_in(cluster))?;
-        let map = (above.iter()).fold(cluster, |map, key| env::section(map, key));
-        let key = spelling(map, last).to_owned();
-        match before {
-            Some(before) => map.insert(key, before.clone()),
-            None => map.shift_remove(&key),
-        };
+        written.replace_in(cluster, before.as_ref())?;
         Some(format!(
             "{} = {} (PostgreSQL never started with {}, whose variable is gone)",
             written.key(),
@@ -89,6 +86,15 @@ fn settings(document: &Document) -> Vec<Setting> {
 pub fn differing(document: &Document, other: &Document) -> Vec<Setting> {
     let mut all = settings(document);
     all.retain(|it| !it.holds_in(other));
+    all
+}
+
+/// The values that `document` gives to `fsync`, `full_page_writes` and `synchronous_commit`.
+pub fn of_durability(document: &Document) -> Vec<Setting> {
+    let is_listed =
+        |name: &str| (DURABILITY_PARAMETERS.iter()).any(|it| it.eq_ignore_ascii_case(name));
+    let mut all = settings(document);
+    all.retain(|it| it.as_parameter().is_some_and(|(name, _)| is_listed(name)));
     all
 }
 
@@ -129,6 +135,32 @@ impl Setting {
                 .is_some_and(|(own, present)| !same_setting(own, present))
     }
 
+    /// Whether its variable is gone.
+    #[must_use]
+    pub fn is_withdrawn(&self, variables: &Document) -> bool {
+        self.value_in(variables).is_none()
+    }
+
+    /// Removes the setting if the cluster still has this value. Returns a description for the log.
+    pub fn take_back(&self, cluster: &mut Document) -> Option<String> {
+        self.replace_in(cluster, None)?;
+        let (key, value) = (self.key(), shown(Some(&self.value)));
+        Some(format!(
+            "{key} = none (the cluster had {value}, whose variable is gone)"
+        ))
+    }
+
+    /// Puts `other` in the place of this value. Returns `None` if the cluster does not have this value.
+    fn replace_in(&self, cluster: &mut Document, other: Option<&Value>) -> Option<Value> {
+        let (last, above) = (self.path.split_last()).filter(|_| self.holds_in(cluster))?;
+        let map = (above.iter()).fold(cluster, |map, key| env::section(map, key));
+        let key = spelling(map, last).to_owned();
+        match other {
+            Some(other) => map.insert(key, other.clone()),
+            None => map.shift_remove(&key),
+        }
+    }
+
     fn value_in<'a>(&self, document: &'a Document) -> Option<&'a Value> {
         let (last, above) = self.path.split_last()?;
         let map = above
@@ -148,9 +180,8 @@ impl Setting {
         let present = self.value_in(cluster);
         match path[..] {
             ["pause"] => false,
-            ["synchronous_mode" | "synchronous_cross_site"] | ["postgresql", "use_pg_rewind"] => {
-                true
-            }
+            ["synchronous_mode" | "synchronous_cross_site"]
+            | ["postgresql", "use_pg_rewind" | "keep_lost_commits"] => true,
             ["keep_user_slots"] | ["postgresql", "use_slots"] => {
                 value::parse_bool(&self.value) == Some(true)
             }
@@ -222,12 +253,43 @@ fn command<'a>(settings: impl Iterator<Item = (String, &'a Value)>) -> String {
 /// Says which variables the cluster does not follow, and how to make it follow them. `None` when nothing differs.
 #[must_use]
 pub fn ignored_bootstrap_settings(variables: &Document, cluster: &Document) -> Option<String> {
-    let all = differing(variables, cluster);
+    let (list, remedy) = differences(&differing(variables, cluster), cluster, "the environment")?;
+    Some(format!(
+        "the cluster already exists, so these settings of the environment are not used: {list}. {remedy}"
+    ))
+}
+
+/// Says what has changed in `bootstrap.dcs` of the configuration files since the `previous` start without reaching the cluster, and how to apply it.
+/// A setting that one of the `variables` overrides is left out.
+#[must_use]
+pub fn changed_in_files(
+    previous: &Document,
+    files: &Document,
+    variables: &Document,
+    cluster: &Document,
+) -> Option<String> {
+    let mut all = differing(files, previous);
+    all.retain(|it| !it.holds_in(cluster));
+    let removed = settings(previous).into_iter();
+    let removed = removed.filter(|it| it.is_withdrawn(files) && it.holds_in(cluster));
+    all.extend(removed.map(|it| Setting {
+        value: Value::Null,
+        ..it
+    }));
+    all.retain(|it| it.value_in(variables).is_none());
+    let (list, remedy) = differences(&all, cluster, "the file")?;
+    Some(format!(
+        "bootstrap.dcs has changed since the last start, but counts only when a cluster is created: {list}. {remedy}"
+    ))
+}
+
+/// Lists settings that the cluster does not have, and says how to make it agree with their `origin`. `None` if there are none.
+fn differences(all: &[Setting], cluster: &Document, origin: &str) -> Option<(String, String)> {
     let describe = |it: &Setting| {
         format!(
             "{} = {} (the cluster has {})",
             it.key(),
-            shown(Some(&it.value)),
+            shown(Some(&it.value).filter(|it| !it.is_null())),
             shown(it.value_in(cluster))
         )
     };
@@ -235,7 +297,7 @@ pub fn ignored_bootstrap_settings(variables: &Document, cluster: &Document) -> O
     // A promoted site still has the variables of a standby cluster, and a pasted command must not demote it.
     let (of_standby, others): (Vec<_>, Vec<_>) =
         all.iter().partition(|it| it.path[0] == "standby_cluster");
-    let mut remedy = "Make the environment agree".to_owned();
+    let mut remedy = format!("Make {origin} agree");
     if !others.is_empty() {
         remedy += &format!(
             ", or run `{}`",
@@ -245,7 +307,7 @@ pub fn ignored_bootstrap_settings(variables: &Document, cluster: &Document) -> O
     if !of_standby.is_empty() {
         remedy += "; only `patronictl demote-cluster`, `promote-cluster` and `edit-config` change standby_cluster";
     }
-    (!all.is_empty()).then(|| format!("the cluster already exists, so these settings of the environment are not used: {}. {remedy}", list.join(", ")))
+    (!all.is_empty()).then(|| (list.join(", "), remedy))
 }
 
 /// Says which settings the cluster keeps although their variables are gone since the `previous` start.
@@ -316,6 +378,40 @@ mod tests {
             untried.take_back(&mut cluster).unwrap();
             assert_eq!(&cluster, map(&original));
         }
+    }
+
+    #[test]
+    fn only_durability_is_taken_back_and_only_from_the_variables_value() {
+        let parameters = |all: Value| json!({"postgresql": {"parameters": all}});
+        let previous =
+            parameters(json!({"fsync": "off", "synchronous_commit": "off", "work_mem": "8MB"}));
+        let cluster =
+            parameters(json!({"FSync": false, "synchronous_commit": "local", "work_mem": "8MB"}));
+        let mut cluster = map(&cluster).clone();
+        for setting in of_durability(map(&previous)) {
+            setting.take_back(&mut cluster);
+        }
+        let left = parameters(json!({"synchronous_commit": "local", "work_mem": "8MB"}));
+        assert_eq!(&cluster, map(&left));
+    }
+
+    #[test]
+    fn a_file_is_named_only_for_what_has_changed_in_it_and_differs_from_the_cluster() {
+        let previous =
+            json!({"ttl": 30, "loop_wait": 5, "retry_timeout": 5, "failsafe_mode": true});
+        let files = json!({"ttl": 30, "loop_wait": 6, "retry_timeout": 7, "synchronous_mode": true, "check_timeline": true});
+        let cluster = json!({"ttl": 40, "loop_wait": 6, "retry_timeout": 4, "failsafe_mode": true});
+        let variables = json!({"retry_timeout": 4, "check_timeline": false});
+        let line =
+            |previous| changed_in_files(map(previous), map(&files), map(&variables), map(&cluster));
+        let said = line(&previous).unwrap();
+        assert!(
+            said.ends_with(
+                "`patronictl edit-config -s synchronous_mode=true -s failsafe_mode=null`"
+            ),
+            "{said}"
+        );
+        assert_eq!(line(&files), None);
     }
 
     #[test]

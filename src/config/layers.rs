@@ -55,6 +55,8 @@ pub struct Layers {
     pub defaults: Map<String, Value>,
     /// Whether a file or `PATRONI_CONFIGURATION` took part.
     pub from_file: bool,
+    /// `bootstrap.dcs` as the files alone have it.
+    pub dcs_in_files: Map<String, Value>,
     /// The keys of each file as they were written, with the name of the file. Later files come last.
     pub written: Vec<(String, Vec<yaml::Written>)>,
     figment: Figment,
@@ -169,8 +171,11 @@ pub(crate) fn merge(sources: &Sources, faults: &mut Vec<Fault>) -> Layers {
         written: Vec::new(),
     });
 
-    let mut figment = Figment::new();
+    let (mut figment, mut dcs_in_files) = (Figment::new(), Map::new());
     for layer in &stack {
+        if layer.name == ENVIRONMENT {
+            dcs_in_files = figment.extract_inner("bootstrap.dcs").unwrap_or_default();
+        }
         figment = figment.merge(layer.clone());
     }
     let merged = match figment.extract() {
@@ -186,6 +191,7 @@ pub(crate) fn merge(sources: &Sources, faults: &mut Vec<Fault>) -> Layers {
         defaults: defaults(&local),
         local,
         from_file,
+        dcs_in_files,
         written: stack
             .into_iter()
             .map(|layer| (layer.name, layer.written))

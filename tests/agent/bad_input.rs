@@ -403,6 +403,8 @@ fn initial_settings_that_come_too_late_are_told() {
     short_lease();
     let mut cluster = Cluster::start(1);
     assert!(cluster.nodes[0].stop().success());
+    // Without a record of the last start, a forgotten variable looks like a changed one.
+    let _ = fs::remove_file(cluster.nodes[0].data().join("pg_replslot/howdah.variables"));
     let late = "{ttl: 9, loop_wait: 1, retry_timeout: 2, synchronus_mode: on}";
     cluster.nodes[0]
         .environment

@@ -1,4 +1,4 @@
-//! Changed variables and rolling restarts, in the production mode.
+//! Changed variables and rolling restarts.
 
 use std::fs;
 
@@ -235,4 +235,62 @@ fn a_parameter_stays_if_the_start_failed_for_another_reason() {
     await_rows(&cluster, &ALL, "0");
     let shown = ctl(&cluster.nodes[leader], &["show-config"]).unwrap();
     assert!(shown.contains("work_mem: 8MB"), "{shown}");
+}
+
+/// Waits until the member has recorded `text`, which it does once its server runs.
+fn await_record(node: &Node, text: &str) {
+    let record = node.data().join("pg_replslot/howdah.variables");
+    wait_until("the member has recorded its start", TIMEOUT, || {
+        node.is_primary() && fs::read_to_string(&record).is_ok_and(|it| it.contains(text))
+    });
+}
+
+#[test]
+fn outside_the_production_mode_a_change_is_applied_and_durability_is_taken_back() {
+    const PAGES: &str = "PATRONI_POSTGRESQL_PARAMETERS_FULL_PAGE_WRITES";
+    const COMMIT: &str = "PATRONI_POSTGRESQL_PARAMETERS_SYNCHRONOUS_COMMIT";
+    const MEMORY: &str = "PATRONI_POSTGRESQL_PARAMETERS_WORK_MEM";
+
+    let mut cluster = Cluster::start_with(1, &[(PAGES, "off"), (COMMIT, "off"), (MEMORY, "8MB")]);
+    cluster.configure(r#"{"postgresql": {"parameters": {"synchronous_commit": "local"}}}"#);
+    let node = &mut cluster.nodes[0];
+    let shown = |node: &Node| {
+        ["full_page_writes", "synchronous_commit", "work_mem"]
+            .map(|it| node.query(&format!("SHOW {it}")))
+    };
+    await_record(node, "8MB");
+    restart_with(node, &[("SYNCHRONOUS_MODE", "quorum")]);
+    node.await_log("applied changed variables to the cluster: synchronous_mode = quorum");
+    await_record(node, "quorum");
+    assert_eq!(shown(node), ["off", "local", "8MB"]);
+
+    (node.environment).retain(|name, _| ![PAGES, COMMIT, MEMORY].contains(&name.as_str()));
+    restart_with(node, &[]);
+    wait_until("full_page_writes is back", TIMEOUT, || {
+        node.sql("SHOW full_page_writes").as_deref() == Ok("on")
+    });
+    assert_eq!(shown(node), ["on", "local", "8MB"]);
+}
+
+#[test]
+fn a_change_in_a_files_bootstrap_dcs_is_logged_and_not_applied() {
+    let file = |more: &str| {
+        format!(
+            "{{bootstrap: {{dcs: {{check_timeline: true{more}}}, pg_hba: [host all all all md5, host replication all all md5]}}}}"
+        )
+    };
+    let mut cluster = Cluster::start_with(1, &[("PATRONI_CONFIGURATION", &file(""))]);
+    let node = &mut cluster.nodes[0];
+    await_record(node, "check_timeline");
+    restart_with(
+        node,
+        &[("CONFIGURATION", &file(", synchronous_mode: true"))],
+    );
+    node.await_log("`patronictl edit-config -s synchronous_mode=true`");
+    await_record(node, "synchronous_mode");
+    let (_, stored) = node.ask("GET", "/config", "").unwrap();
+    assert!(
+        stored.contains("check_timeline") && !stored.contains("synchronous_mode"),
+        "{stored}"
+    );
 }

@@ -72,6 +72,8 @@ pub struct Bootstrap {
     pub dcs: Map<String, Value>,
     /// The part of `dcs` that the environment gave; see [`super::super::ignored_bootstrap_settings`].
     pub from_environment: Map<String, Value>,
+    /// `bootstrap.dcs` as the configuration files have it, without variables and defaults.
+    pub from_files: Map<String, Value>,
     /// `initdb` or the name of a custom section that has a command.
     pub method: String,
     /// The custom section of `method`; `None` for initdb.
@@ -227,6 +229,7 @@ pub(super) fn bootstrap(
         allowed: !configured_by_file || reader.layers.local.contains_key("bootstrap"),
         dcs,
         from_environment,
+        from_files: reader.layers.dcs_in_files.clone(),
         method: if custom.is_some() {
             method
         } else {

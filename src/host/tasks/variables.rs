@@ -40,6 +40,8 @@ pub(in crate::host) struct Variables {
     current: VariablesRecord,
     /// The changed settings that PostgreSQL accepts and that the cluster has yet to get.
     changed: Vec<changes::Setting>,
+    /// The values of `fsync` and its like whose variables are gone, and that the cluster may still have.
+    removed: Vec<changes::Setting>,
     /// What needs no more work.
     done: VariablesRecord,
 }
@@ -64,16 +66,17 @@ impl Variables {
         server: &Settings,
         store: Store,
     ) -> Variables {
-        let reading = spawn_blocking_with(config, |config| {
-            Ok(VariablesRecord::read(config).filter(|_| config.production.is_some()))
-        });
+        let reading = spawn_blocking_with(config, |config| Ok(VariablesRecord::read(config)));
         let current = VariablesRecord::of(config);
         let done = reading
             .await
             .ok()
             .flatten()
             .unwrap_or_else(|| current.clone());
+        let mut removed = changes::of_durability(&done.settings);
+        removed.retain(|it| it.is_withdrawn(&current.settings));
         Variables {
+            removed,
             config: config.clone(),
             store,
             previous: done.settings.clone(),
@@ -97,7 +100,7 @@ impl Variables {
     }
 
     async fn apply_settings(&mut self) -> anyhow::Result<()> {
-        let has_work = !self.changed.is_empty();
+        let has_work = !self.changed.is_empty() || !self.removed.is_empty();
         if has_work {
             self.done.untried = self.write(&self.changed, &[]).await?;
         }
@@ -105,6 +108,7 @@ impl Variables {
         // PostgreSQL may fail to start with the new value, and the rollback must count as a change.
         if has_work {
             self.changed.clear();
+            self.removed.clear();
             self.save().await;
         }
         Ok(())
@@ -135,6 +139,7 @@ impl Variables {
         let changing = async |_: &_, data: &mut Map<String, Value>| {
             let stored = data.clone();
             let mut lines = Vec::from_iter(withdrawn.iter().filter_map(|it| it.take_back(data)));
+            lines.extend(self.removed.iter().filter_map(|it| it.take_back(data)));
             let mut untried = self.done.untried.clone();
             untried.retain(|it| !withdrawn.contains(it));
             for setting in changed {
@@ -200,9 +205,6 @@ impl Variables {
     }
 
     async fn save(&self) {
-        if self.config.production.is_none() {
-            return;
-        }
         let record = self.done.clone();
         match spawn_blocking_with(&self.config.postgresql.data_dir, move |it| record.write(it))
             .await
@@ -232,20 +234,34 @@ impl Variables {
         }) else {
             return;
         };
-        let changed = self.changed.clone();
+        let (changed, removed) = (self.changed.clone(), self.removed.clone());
         until_done("variables", async || self.apply_settings().await).await;
         let withdrawn = self.take_back(&mut view).await;
         if let Some(cluster) = &mut first {
             for untried in withdrawn {
                 untried.take_back(&mut cluster.data);
             }
+            for setting in removed {
+                setting.take_back(&mut cluster.data);
+            }
             for setting in changed {
                 setting.apply(&mut cluster.data);
             }
-            for line in advice(&self.config, &self.previous, &cluster.data) {
+            let (files, variables) = (
+                &self.config.bootstrap.from_files,
+                &self.config.bootstrap.from_environment,
+            );
+            let of_files = (self.done.in_files.as_ref()).and_then(|previous| {
+                changes::changed_in_files(previous, files, variables, &cluster.data)
+            });
+            for line in advice(&self.config, &self.previous, &cluster.data)
+                .into_iter()
+                .chain(of_files)
+            {
                 tracing::warn!("{line}");
             }
         }
+        self.done.in_files.clone_from(&self.current.in_files);
         let mut is_compared = until_done("PATRONI_APPLICATION_PASSWORD", async || {
             self.apply_password(context).await
         })

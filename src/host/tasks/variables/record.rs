@@ -20,6 +20,8 @@ pub(super) struct VariablesRecord {
     pub(super) login: Option<Login>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) untried: Vec<Untried>,
+    /// `bootstrap.dcs` of the configuration files. A record of 0.4.0 lacks it.
+    pub(super) in_files: Option<Map<String, Value>>,
 }
 
 /// The application's role, and what recognises its password without revealing it.
@@ -53,6 +55,7 @@ impl VariablesRecord {
             member: config.name.to_string(),
             settings: bootstrap.dynamic_without_server_options(),
             untried: Vec::new(),
+            in_files: Some(bootstrap.from_files.clone()),
             login: bootstrap.application.as_ref().map(|it| Login {
                 role: it.username.clone(),
                 verifier: it

@@ -18,8 +18,11 @@ const PARAMETERS: &str = "postgresql.parameters.";
 const WAL_LIMIT: &str = "postgresql.parameters.max_slot_wal_keep_size";
 const CONSUMERS_WAIT: &str = "consumers_wait_for_standbys";
 const STALL_TIMEOUT: &str = "stall_failover_timeout";
+const REWIND: &str = "postgresql.use_pg_rewind";
+/// It goes with our default of [`REWIND`], and never with a value that the user has chosen.
+const KEEP_LOST_COMMITS: &str = "postgresql.keep_lost_commits";
 
-fn all() -> [(&'static str, Value); 11] {
+fn all() -> [(&'static str, Value); 12] {
     [
         ("synchronous_mode", json!("quorum")),
         ("failsafe_mode", json!(true)),
@@ -27,7 +30,8 @@ fn all() -> [(&'static str, Value); 11] {
         ("synchronous_majority", json!(true)),
         ("keep_user_slots", json!(true)),
         (CONSUMERS_WAIT, json!(true)),
-        ("postgresql.use_pg_rewind", json!(true)),
+        (REWIND, json!(true)),
+        (KEEP_LOST_COMMITS, json!(true)),
         ("postgresql.parameters.hot_standby_feedback", json!("on")),
         // With the client's port, `patronictl clients` finds who is behind a line.
         (
@@ -48,9 +52,15 @@ pub(super) fn lacking(cluster: &Document, member: &Document) -> Vec<(&'static st
     let mut lacking = Vec::new();
     for (key, default) in all() {
         let is_off = |key| completed.get(key).and_then(value::parse_bool) == Some(false);
-        let has_effect =
-            key != STALL_TIMEOUT || !(is_off("synchronous_mode") || is_off("fast_failover"));
-        if has_effect && value::at(cluster, key).is_none() {
+        let lacks = |document, key| value::at(document, key).is_none();
+        let has_effect = match key {
+            STALL_TIMEOUT => !(is_off("synchronous_mode") || is_off("fast_failover")),
+            KEEP_LOST_COMMITS => {
+                lacks(cluster, REWIND) && (lacks(member, REWIND) || !lacks(member, key))
+            }
+            _ => true,
+        };
+        if has_effect && lacks(cluster, key) {
             let chosen = value::at(member, key).cloned().unwrap_or(default);
             env::put(&mut completed, key, chosen.clone());
             lacking.push((key, chosen));
@@ -154,6 +164,16 @@ mod tests {
         assert_eq!(written(&found, "failsafe_mode"), None);
         assert_eq!(written(&found, "synchronous_mode"), Some(json!(true)));
         assert_eq!(written(&found, STALL_TIMEOUT), Some(json!(1200)));
+    }
+
+    #[test]
+    fn lost_commits_are_kept_only_with_a_rewind_that_nobody_has_chosen() {
+        let keeps =
+            |cluster, member| written(&missing(cluster, member, &[]), KEEP_LOST_COMMITS).is_some();
+        let (none, chosen) = (json!({}), json!({"postgresql": {"use_pg_rewind": true}}));
+        let ours = json!({"postgresql": {"use_pg_rewind": true, "keep_lost_commits": true}});
+        assert!(keeps(&none, &none) && keeps(&none, &ours));
+        assert!(!keeps(&none, &chosen) && !keeps(&chosen, &ours));
     }
 
     #[test]

@@ -76,7 +76,7 @@ fn scope_and_name_are_enough() {
     assert!(raft.partner_addrs.is_empty() && config.postgresql.generate_passwords);
     assert_eq!(
         Value::Object(config.bootstrap.dcs.clone()),
-        json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "postgresql": {"use_pg_rewind": true}})
+        json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "postgresql": {"use_pg_rewind": true, "keep_lost_commits": true}})
     );
     assert_eq!(
         config.bootstrap.initdb,

@@ -90,7 +90,7 @@ pub struct Variable {
 }
 
 impl Variable {
-    /// Whether the variable sets dynamic configuration, which counts only when the cluster is bootstrapped.
+    /// Whether the variable sets dynamic configuration, which all members share.
     #[must_use]
     pub(crate) fn is_dynamic(&self) -> bool {
         self.key.starts_with("bootstrap.dcs")
@@ -457,6 +457,9 @@ fn build() -> Vec<Variable> {
     rows.add("postgresql.use_pg_rewind", Boolean)
         .default("false")
         .about("Rejoin a former primary with pg_rewind. The default is `true` instead if the cluster is created without a configuration file.");
+    rows.add("postgresql.keep_lost_commits", Boolean)
+        .default("false")
+        .about("Set a former asynchronous leader's data aside instead of rewinding it, if it has commits that the cluster lacks. A new cluster gets `true` together with the default `true` of `use_pg_rewind`. A member that sets `use_pg_rewind` itself ignores the cluster's value. See [Commits that a failover has lost](reference/data-directories.md#commits-that-a-failover-has-lost).");
     rows.add("postgresql.rewind", List)
         .about("Extra options of pg_rewind.");
     rows.add(
@@ -601,7 +604,7 @@ pub fn reference() -> String {
         text.push_str(&reference_of(task));
         text.push('\n');
     }
-    text.push_str("¹ Dynamic configuration: applies only when this member creates the cluster. Afterwards, use `howdah ctl edit-config` or `PATCH /config`. The member logs a warning if the variable differs from the cluster's value.\n");
+    text.push_str("¹ Dynamic configuration: applies when this member creates the cluster, and when it [starts with a changed value](operations.md#change-a-variable). The member logs a warning if the variable differs from the cluster's value.\n");
     text
 }
 

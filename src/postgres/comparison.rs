@@ -399,7 +399,7 @@ pub async fn timeline_of(settings: &Settings, server: &Upstream) -> Result<Timel
 
 /// Opens a replication connection to the leader. Fails for another cluster's server, which may have taken over the leader's address. Also fails for a server in recovery, whose
 /// timeline may still change.
-async fn connect_to_leader(
+pub(crate) async fn connect_to_leader(
     settings: &Settings,
     version: PgVersion,
     leader: &Upstream,

@@ -34,8 +34,8 @@ use crate::files::write::FileError;
 
 pub use filling::fill;
 pub use removal::{Removal, remove};
-pub(crate) use set_aside::keep_if_served;
 pub use set_aside::{SetAside, check_set_aside, move_aside, remove_diverged, set_aside_diverged};
+pub(crate) use set_aside::{keep_if_served, set_aside_with_lost_commits};
 
 /// The marker file in a directory that we are still filling. Such a directory is incomplete and may be removed.
 ///

@@ -2,6 +2,7 @@
 //!
 //! This module does not choose between rewinding and a new clone, and does not stop or start the server.
 
+pub mod discarded;
 pub(crate) mod own_wal;
 mod replay;
 

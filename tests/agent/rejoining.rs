@@ -3,9 +3,12 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
+use crate::restore::ctl;
 
 /// Kills the leader of two members, lets the other take over, calls `mess` with the old and the new leader, and waits until the old one streams
 /// again. Returns its index.
@@ -36,6 +39,122 @@ fn empty_lock_files_do_not_keep_a_former_leader_down() {
             fs::write(path, "").unwrap();
         }
     });
+}
+
+/// Settings that leave `use_pg_rewind` to its default.
+const BY_DEFAULT: (&str, &str) = (
+    "PATRONI_BOOTSTRAP_DCS",
+    "{ttl: 5, loop_wait: 1, retry_timeout: 2}",
+);
+
+/// The entries of `directory` that are kept for their lost commits.
+fn kept_in(directory: &Path) -> Vec<PathBuf> {
+    let all = fs::read_dir(directory)
+        .unwrap()
+        .map(|it| it.unwrap().path());
+    all.filter(|it| {
+        it.file_name()
+            .unwrap()
+            .to_string_lossy()
+            .contains("lost-commits")
+    })
+    .collect()
+}
+
+/// Whether a segment in `directory` has the creation of the table `diverged`.
+fn has_the_commit(directory: &Path) -> bool {
+    let mut grep = Command::new("grep");
+    grep.args(["-rqa", "diverged"]).arg(directory);
+    grep.status().unwrap().success()
+}
+
+#[test]
+fn a_former_asynchronous_leader_keeps_its_lost_commits_although_the_mode_has_changed() {
+    let etcd = Etcd::start();
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[BY_DEFAULT]);
+    let old = rejoin_after(&mut cluster, |_, new| {
+        ctl(
+            new,
+            &["edit-config", "--force", "-s", "synchronous_mode=true"],
+        )
+        .unwrap();
+    });
+    let node = &cluster.nodes[old];
+    let [kept] = &kept_in(&node.dir)[..] else {
+        panic!("{}", node.log())
+    };
+    assert!(has_the_commit(&kept.join("pg_wal")) && node.sql("TABLE diverged").is_err());
+    node.await_log("the cluster lacks 1 commit after");
+    wait_until("the check names the copy", TIMEOUT, || {
+        ctl(node, &["check"]).is_err_and(|said| said.contains(kept.to_str().unwrap()))
+    });
+}
+
+#[test]
+fn the_diverged_wal_is_kept_through_the_rewind_if_the_data_cannot_be() {
+    let etcd = Etcd::start();
+    let limit = ("PATRONI_POSTGRESQL_KEEP_DIVERGED_LIMIT", "1MB");
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[BY_DEFAULT, limit]);
+    let old = rejoin_after(&mut cluster, |_, _| {});
+    let node = &cluster.nodes[old];
+    let [kept] = &kept_in(&node.data().join("pg_wal"))[..] else {
+        panic!("{}", node.log())
+    };
+    assert!(has_the_commit(kept) && kept_in(&node.dir).is_empty());
+    node.await_log(&format!("Their WAL is kept in {}", kept.display()));
+    node.await_log("the rewind discards 1 commit after");
+}
+
+#[test]
+fn a_leader_is_rewound_if_it_has_lost_no_commit_or_the_user_has_asked_for_it() {
+    let etcd = Etcd::start();
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[BY_DEFAULT]);
+    let first = cluster.await_primary();
+    // The standby must have every commit of the bootstrap.
+    cluster.nodes[first].query("CREATE TABLE common ()");
+    wait_until("the standby has the table", TIMEOUT, || {
+        cluster.nodes[1 - first].sql("TABLE common").is_ok()
+    });
+    cluster.nodes[first].freeze("walsender");
+    cluster.nodes[first].query("BEGIN; CREATE TABLE undone (); ROLLBACK");
+    cluster.nodes[first].query("CHECKPOINT");
+    cluster.nodes[first].kill();
+    cluster.await_other(first, TIMEOUT);
+    cluster.nodes[first].start();
+    cluster.await_healthy();
+    cluster.nodes[first].await_log("the rewind discards 0 commits after");
+
+    let asked = (
+        "PATRONI_POSTGRESQL_USE_PG_REWIND".to_owned(),
+        "true".to_owned(),
+    );
+    cluster.nodes[1 - first].environment.extend([asked]);
+    let second = rejoin_after(&mut cluster, |_, _| {});
+    cluster.nodes[second].await_log("the rewind discards 1 commit after");
+    for node in &cluster.nodes {
+        assert!(kept_in(&node.dir).is_empty() && kept_in(&node.data().join("pg_wal")).is_empty());
+    }
+}
+
+#[test]
+fn a_former_synchronous_leader_is_rewound_because_nobody_was_told_of_its_last_commit() {
+    let etcd = Etcd::start();
+    let mode = ("PATRONI_SYNCHRONOUS_MODE", "true");
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[BY_DEFAULT, mode]);
+    let old = cluster.await_primary();
+    wait_until("the standby may take over", TIMEOUT, || {
+        cluster.nodes[1 - old].status_of("/sync") == Some(200)
+    });
+    cluster.nodes[old].freeze("walsender");
+    // This leaves the same WAL as a commit that still waits.
+    cluster.nodes[old].query("SET synchronous_commit = local; CREATE TABLE diverged ()");
+    cluster.nodes[old].kill();
+    cluster.await_other(old, TIMEOUT);
+    cluster.nodes[old].start();
+    cluster.await_healthy();
+    let node = &cluster.nodes[old];
+    node.await_log("the rewind discards 1 commit after");
+    assert!(kept_in(&node.dir).is_empty() && kept_in(&node.data().join("pg_wal")).is_empty());
 }
 
 /// Makes a checkpoint that ends several segments after its redo point, as on a busy server. Returns the segment of the redo point.

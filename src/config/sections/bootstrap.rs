@@ -153,10 +153,13 @@ pub(super) fn bootstrap(
     }
     super::super::dynamic::fill_timings(&mut dcs);
     if !configured_by_file {
-        // Without pg_rewind a former primary would need a clone after every failover.
+        // Without pg_rewind a former primary would need a clone after every failover. The user has not asked for it, so it must erase no commit.
         let postgresql = dcs.entry("postgresql").or_insert_with(|| json!({}));
-        if let Value::Object(map) = postgresql {
-            map.entry("use_pg_rewind").or_insert(Value::Bool(true));
+        if let Value::Object(map) = postgresql
+            && !map.contains_key("use_pg_rewind")
+        {
+            map.insert("use_pg_rewind".to_owned(), Value::Bool(true));
+            map.entry("keep_lost_commits").or_insert(Value::Bool(true));
         }
         if source.official.is_given() {
             // The image `postgres` never drops a slot that a user has made.

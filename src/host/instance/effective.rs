@@ -60,6 +60,8 @@ pub(crate) struct Effective {
     pub(crate) is_production: bool,
     /// Rejoin a former primary with pg_rewind.
     pub(crate) use_pg_rewind: bool,
+    /// A rewind must not erase commits that this member has acknowledged alone.
+    pub(crate) keep_lost_commits: bool,
     /// Options of pg_rewind, as configured; null = none.
     pub(crate) rewind: Value,
     /// Clone anew when pg_rewind fails.
@@ -216,6 +218,10 @@ fn combined(dynamic: &Map<String, Value>, local: &Map<String, Value>) -> Map<Str
         .filter(|(key, value)| !LOCAL_ONLY.contains(&key.as_str()) && !value.is_null())
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
+    // The cluster has this for members that have not asked for rewinds.
+    if local.get("use_pg_rewind").is_some_and(|it| !it.is_null()) {
+        section.shift_remove("keep_lost_commits");
+    }
     for (key, value) in local {
         if key == "parameters" {
             let Value::Object(parameters) = value else {
@@ -590,6 +596,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
             || config.production.is_some(),
         is_production: config.production.is_some(),
         use_pg_rewind: read.boolean("use_pg_rewind"),
+        keep_lost_commits: read.boolean("keep_lost_commits"),
         rewind: read.section.get("rewind").cloned().unwrap_or(Value::Null),
         remove_data_directory_on_rewind_failure: read
             .boolean("remove_data_directory_on_rewind_failure"),

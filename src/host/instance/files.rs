@@ -35,12 +35,14 @@ pub(in crate::host) struct Files {
     pub(in crate::host) is_left_behind: bool,
     /// The last server was started without subscriptions and scheduled jobs.
     pub(in crate::host) is_quiet: bool,
-    /// A copy that was left behind and then set aside.
+    /// A copy that was set aside, and may hold acknowledged commits which the cluster lacks.
     pub(in crate::host) kept: Option<PathBuf>,
     /// The timeline on which this member was a primary, if it has since been started for reads only.
     pub(in crate::host) was_primary_on: Option<Timeline>,
     /// The last timeline that was opened in the data's history, and the member that opened it.
     pub(in crate::host) opener: Option<(Timeline, MemberName)>,
+    /// The timeline of the data's last primary, if its commits waited for no standby.
+    pub(in crate::host) asynchronous_on: Option<Timeline>,
     /// Recovery is configured.
     pub(in crate::host) standby: bool,
     /// The standby was told to leave recovery, by this agent or an earlier one.
@@ -70,6 +72,7 @@ impl Files {
             kept: None,
             was_primary_on: None,
             opener: None,
+            asynchronous_on: None,
             standby: false,
             promoting: false,
             receive_stop: None,
@@ -111,6 +114,7 @@ impl Files {
             kept: left_behind::kept(data_dir),
             was_primary_on: former_primary::read(data_dir, me),
             opener: former_primary::read_opener(data_dir),
+            asynchronous_on: former_primary::read_asynchronous(data_dir),
             standby: directory::is_standby(data_dir),
             promoting: promotion::is_pending(data_dir),
             receive_stop: receive_stop::read(data_dir),

@@ -172,10 +172,12 @@ impl Host {
     }
 
     /// Records in the data directory which member opened the timeline. This member may return under another name, as a recreated container does.
+    /// The primary's mode of commits is recorded with it.
     pub(in crate::host) async fn note_opener(&mut self, agent: &Agent, obs: &Observation) {
         let Some(Position::Primary { timeline, .. }) = obs.postgres.position else {
             return;
         };
+        self.note_commit_mode(agent, timeline).await;
         let noted = self.instance.files.opener.as_ref();
         if noted.is_some_and(|(opened, _)| *opened == timeline) {
             return;
@@ -189,6 +191,26 @@ impl Host {
             Ok(()) => self.instance.files.opener = Some((timeline, agent.me.clone())),
             Err(error) => tracing::warn!(
                 "cannot record in the data directory which member started timeline {timeline}; this matters if the member is renamed: {error}"
+            ),
+        }
+    }
+
+    /// Records in the data directory whether this primary acknowledges commits alone, so that a later rewind knows what it would discard.
+    async fn note_commit_mode(&mut self, agent: &Agent, timeline: Timeline) {
+        let plan = self.instance.plan();
+        let asynchronous_on =
+            (!plan.synchronous || !agent.settings.synchronous_commit).then_some(timeline);
+        if self.instance.files.asynchronous_on == asynchronous_on {
+            return;
+        }
+        let (data_dir, me) = (plan.effective.settings.data_dir.clone(), agent.me.clone());
+        let writing = move || former_primary::write_asynchronous(&data_dir, &me, asynchronous_on);
+        let limit = agent.budget(FILE_IO_TIMEOUT);
+        let written = self.instance.blocking_worker.run(limit, writing).await;
+        match written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
+            Ok(()) => self.instance.files.asynchronous_on = asynchronous_on,
+            Err(error) => tracing::warn!(
+                "cannot record in the data directory whether commits wait for a standby: {error}"
             ),
         }
     }

@@ -1,13 +1,16 @@
 //! Prepares a data directory to follow a leader: crash recovery, the comparison of histories, and pg_rewind.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use howdah_core::ha::observation::{Divergence, JobEnd, Source, Upstream};
 use howdah_postgres::comparison::{self, Relation, Server};
 use howdah_postgres::creation::clone;
+use howdah_postgres::directory::former_primary;
 use howdah_postgres::files::conninfo::Conninfo;
 use howdah_postgres::files::write;
+use howdah_postgres::rewind::discarded::Discarded;
 use howdah_postgres::rewind::{self, Obstacle, RewindError, RewindRequest};
 use howdah_postgres::server::stop::{self, Mode};
 use howdah_postgres::wal::history;
@@ -148,6 +151,33 @@ impl JobContext {
         Ok(Some(command.to_owned()))
     }
 
+    /// Whether the commits after the fork must outlast the repair: the user has not asked for rewinds, and this member has acknowledged them without
+    /// `leader`. Commits never wait for the primary of another site.
+    fn keeps_lost_commits(&self, leader: &Upstream) -> bool {
+        let Some(timeline) = self.was_primary_on else {
+            return false;
+        };
+        // After a crash that follows a promotion at once, the control file still has the timeline before.
+        let was_asynchronous =
+            former_primary::read_asynchronous(&self.settings().data_dir) >= Some(timeline);
+        self.plan.effective.keep_lost_commits
+            && (was_asynchronous
+                || !self.plan.synchronous
+                || matches!(leader, Upstream::Remote { .. }))
+    }
+
+    /// Renames the stopped server's directory, if a clone can take its place. The error is the reason why it stays.
+    async fn set_data_aside(&self, discarded: &Discarded) -> Result<PathBuf, String> {
+        if self.plan.is_paused {
+            return Err("no member is cloned while the cluster is paused".to_owned());
+        }
+        let limit = (self.plan.effective.keep_diverged).ok_or("postgresql.keep_diverged is off")?;
+        // The WAL has just been archived.
+        operations::prepare_replacement(self.settings(), std::future::ready(())).await;
+        discarded.set_data_aside(&self.settings().data_dir, limit)
+    }
+
+    /// Rewinds the server, or sets its data aside if that would erase commits which must be kept.
     pub(super) async fn rewind(
         &self,
         from: &Upstream,
@@ -184,6 +214,23 @@ impl JobContext {
         reporter.send_modify(|it| it.text = Some(first.to_owned()));
         self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
         reporter.send_modify(|it| it.text = None);
+        let discarded = Discarded::find(settings, self.version, &address).await?;
+        if discarded.may_have_commits() && self.keeps_lost_commits(from) {
+            match self.set_data_aside(&discarded).await {
+                // The member is cloned next, like any other with an empty directory.
+                Ok(kept) => {
+                    tracing::warn!(
+                        "the cluster lacks {discarded}, which this member may have acknowledged as the leader. Its data is kept in {}, and it is cloned again",
+                        kept.display()
+                    );
+                    return Ok(Ended {
+                        divergence: Some(Divergence::Unchecked),
+                        ..JobEnd::Done.into()
+                    });
+                }
+                Err(reason) => keep_wal(&discarded, &reason),
+            }
+        }
         let source = Conninfo::new(&address, credentials, &settings.database, self.version);
         let lines = passwords(&address, credentials);
         let (options, problems) = rewind::options(&self.plan.effective.rewind);
@@ -200,6 +247,10 @@ impl JobContext {
             restore_command: restore_command.as_deref(),
         };
         tracing::info!(from = %self.source_of(from)?, "running pg_rewind");
+        match discarded.may_have_commits() {
+            true => tracing::warn!("the rewind discards {discarded}"),
+            false => tracing::info!("the rewind discards {discarded}"),
+        }
         let progress = clone::Progress::default();
         let rewinding = async {
             let effective = &self.plan.effective;
@@ -259,5 +310,19 @@ impl JobContext {
         upstream
             .source()
             .ok_or_else(|| anyhow!("there is no server to compare histories with"))
+    }
+}
+
+/// Keeps the diverged WAL of a directory that cannot be set aside for this `reason`. A failure is only logged, because the member must not stay down.
+fn keep_wal(discarded: &Discarded, reason: &str) {
+    match discarded.copy_wal() {
+        Ok(kept) => tracing::warn!(
+            "this member has commits that the cluster lacks, and its data cannot be set aside: {reason}. Their WAL is kept in {}; read it with pg_waldump, and then delete it",
+            kept.display()
+        ),
+        Err(error) => tracing::error!(
+            "this member has commits that the cluster lacks, and neither its data nor their WAL can be kept: {reason}; {}. Clients must repeat the work of that period",
+            howdah_support::causes::line(&error)
+        ),
     }
 }

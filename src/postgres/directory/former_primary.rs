@@ -6,6 +6,8 @@
 //! A second file records which member opened the timeline of this data. Two members may each have opened a timeline with the same number, and the
 //! cluster's history names only one of them. The file keeps the name used at that time, so renaming a member does not make its timeline look like a
 //! different one.
+//!
+//! A third file says that the primary acknowledges commits without a standby. The cluster's mode may have changed by the time that it returns.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,12 +16,13 @@ use std::path::Path;
 use howdah_core::types::{MemberName, Timeline};
 
 use crate::Settings;
-use crate::directory::is_standby;
+use crate::directory::{disk, is_standby};
 use crate::files::render;
 use crate::files::write::{FileError, sync_directory};
 
 const MARKER_FILE: &str = ".howdah-former-primary";
 const OPENER_FILE: &str = ".howdah-opener";
+const ASYNCHRONOUS_FILE: &str = ".howdah-asynchronous";
 
 /// Durably records the timeline on which this member was a primary.
 pub fn write(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {
@@ -30,6 +33,25 @@ pub fn write(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(),
 /// Records that this member opened this timeline.
 pub fn write_opener(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {
     put(&data_dir.join(OPENER_FILE), me, timeline)
+}
+
+/// Durably records the timeline on which this primary's commits wait for no standby, or with `None` that they do wait.
+pub fn write_asynchronous(
+    data_dir: &Path,
+    me: &MemberName,
+    timeline: Option<Timeline>,
+) -> Result<(), FileError> {
+    let mark = data_dir.join(ASYNCHRONOUS_FILE);
+    match timeline {
+        Some(timeline) => put(&mark, me, timeline).and_then(|()| disk::sync(data_dir)),
+        None => disk::remove_file(&mark),
+    }
+}
+
+/// The timeline of this data's last primary, if its commits waited for no standby. A clone has the value of its source.
+#[must_use]
+pub fn read_asynchronous(data_dir: &Path) -> Option<Timeline> {
+    get(&data_dir.join(ASYNCHRONOUS_FILE)).map(|(timeline, _)| timeline)
 }
 
 fn put(mark: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {

@@ -27,8 +27,10 @@ pub fn is_marked(data_dir: &Path) -> bool {
     data_dir.join(MARKER_FILE).exists()
 }
 
-/// The marked copy that a clone has replaced, until an operator moves or deletes it.
+/// A copy that may hold acknowledged commits which the cluster lacks: a marked one, or that of a former asynchronous leader. It is named until
+/// an operator moves or deletes it.
 #[must_use]
 pub fn kept(data_dir: &Path) -> Option<PathBuf> {
-    Some(set_aside::unrewindable(data_dir)).filter(|it| is_marked(it))
+    let marked = Some(set_aside::unrewindable(data_dir)).filter(|it| is_marked(it));
+    marked.or_else(|| set_aside::with_lost_commits(data_dir))
 }

@@ -1,5 +1,5 @@
 //! Keeps a member's own files through a rewind or a new clone, which would replace them with the source's. These are the server's log and its TLS
-//! files, which PostgreSQL puts into the data directory by default.
+//! files, which PostgreSQL puts into the data directory by default, and the copies of its diverged WAL.
 //!
 //! They wait in a directory beside the data, each under its relative path, until the next start. So it does not matter where the job ends.
 
@@ -29,7 +29,10 @@ const SETTINGS: [(&str, &str); 5] = [
 const SEPARATOR: &str = "%2F";
 
 /// The suffix of a copy that is not complete yet.
-const DRAFT: &str = ".howdah-draft";
+pub(crate) const DRAFT: &str = ".howdah-draft";
+
+/// How the name of a directory in `pg_wal` begins that has WAL with commits which a rewind has discarded.
+pub(crate) const LOST_WAL_PREFIX: &str = "howdah-lost-commits-";
 
 fn shelf(data_dir: &Path) -> PathBuf {
     with_suffix(data_dir, ".own-files")
@@ -46,6 +49,7 @@ pub(crate) async fn take_out(settings: &Settings) {
         .await
         .iter()
         .filter_map(|value| inside(data_dir, value))
+        .chain(lost_wal(data_dir))
     {
         let (from, to) = (
             data_dir.join(&name),
@@ -63,6 +67,18 @@ pub(crate) async fn take_out(settings: &Settings) {
             );
         }
     }
+}
+
+/// The complete copies of diverged WAL, relative to the data directory.
+fn lost_wal(data_dir: &Path) -> Vec<String> {
+    let all = ["pg_wal", "pg_xlog"].map(|it| entries(&data_dir.join(it)).unwrap_or_default());
+    let copies = all.iter().flatten().filter(|path| {
+        let name = super::name_of(path);
+        name.starts_with(LOST_WAL_PREFIX) && !name.ends_with(DRAFT)
+    });
+    copies
+        .filter_map(|path| Some(path.strip_prefix(data_dir).ok()?.to_str()?.to_owned()))
+        .collect()
 }
 
 /// The path relative to the data directory, if it is inside it and not among the database's files.

@@ -60,6 +60,32 @@ const DIVERGED_SUFFIX: &str = ".diverged";
 /// The suffix of a data directory that cannot be rewound and that no setting allows to be deleted. Only an operator removes it (S4).
 const UNREWINDABLE_SUFFIX: &str = ".unrewindable";
 
+/// How the suffix of a former leader's directory begins that has commits which a failover has lost. Only an operator removes it (S4).
+const LOST_COMMITS_SUFFIX: &str = ".lost-commits-";
+
+/// The latest directory that is kept for its lost commits.
+pub(super) fn with_lost_commits(data_dir: &Path) -> Option<PathBuf> {
+    let beginning = with_suffix(&behind_link(data_dir), LOST_COMMITS_SUFFIX);
+    let all = disk::entries(disk::parent(&beginning)).ok()?.into_iter();
+    all.filter(|path| super::name_of(path).starts_with(&*super::name_of(&beginning)))
+        .max_by_key(|path| path.metadata().and_then(|it| it.modified()).ok())
+}
+
+/// Renames a stopped server's directory to `<data_dir>.lost-commits-<label>`, under the conditions of [`set_aside_diverged`]. The error is the reason
+/// why it stays where it is.
+pub(crate) fn set_aside_with_lost_commits(
+    data_dir: &Path,
+    limit: u64,
+    label: &str,
+) -> Result<PathBuf, String> {
+    set_aside(data_dir, limit, &format!("{LOST_COMMITS_SUFFIX}{label}"))
+}
+
+fn set_aside(data_dir: &Path, limit: u64, suffix: &str) -> Result<PathBuf, String> {
+    check_can_keep(&behind_link(data_dir), limit, suffix)?;
+    rename_in_place(data_dir, suffix).map_err(|error| error.to_string())
+}
+
 /// Where a directory is kept that must not be deleted.
 pub(super) fn unrewindable(data_dir: &Path) -> PathBuf {
     with_suffix(&behind_link(data_dir), UNREWINDABLE_SUFFIX)
@@ -89,9 +115,7 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, may_delete: bool) -> SetA
     } else {
         UNREWINDABLE_SUFFIX
     };
-    let done = check_can_keep(&behind_link(data_dir), limit, may_delete)
-        .and_then(|()| rename_in_place(data_dir, suffix).map_err(|error| error.to_string()));
-    match done {
+    match set_aside(data_dir, limit, suffix) {
         Ok(path) => SetAside::Kept(path),
         Err(reason) => SetAside::NotKept { reason },
     }
@@ -103,7 +127,7 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, may_delete: bool) -> SetA
 /// The reason why it cannot be set aside.
 pub fn check_set_aside(data_dir: &Path, limit: u64) -> Result<(), String> {
     let data_dir = &behind_link(data_dir);
-    check_can_keep(data_dir, limit, false)?;
+    check_can_keep(data_dir, limit, UNREWINDABLE_SUFFIX)?;
     let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
     match first_mount_point(data_dir, &parts) {
         Some(place) => Err(format!("{} is a mount point", place.display())),
@@ -119,7 +143,8 @@ fn first_mount_point<'a>(data_dir: &'a Path, parts: &'a [outside::Part]) -> Opti
 }
 
 /// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
-fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), String> {
+fn check_can_keep(data_dir: &Path, limit: u64, suffix: &str) -> Result<(), String> {
+    let may_delete = suffix == DIVERGED_SUFFIX;
     if !may_delete {
         let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
         // A part that is missing has been renamed by an attempt that was killed.
@@ -129,7 +154,7 @@ fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), S
             .map(|part| part.place);
         let mut names = places
             .chain([data_dir.to_owned()])
-            .map(|place| with_suffix(&place, UNREWINDABLE_SUFFIX));
+            .map(|place| with_suffix(&place, suffix));
         // Such an attempt may also have left an empty directory.
         let is_left = |name: &Path| {
             unusable::read_own(data_dir).is_some()
@@ -520,6 +545,19 @@ mod tests {
         assert!(reason.contains("keep_diverged_limit"), "{reason}");
         assert!(remove_diverged(&data).unwrap() && !remove_diverged(&data).unwrap());
         assert!(!root.path().join("data.diverged").exists());
+    }
+
+    #[test]
+    fn each_loss_of_commits_has_a_copy_that_nothing_replaces() {
+        let root = tempfile::tempdir().unwrap();
+        let keep = |label| set_aside_with_lost_commits(&cluster(root.path()), u64::MAX, label);
+        let data = root.path().join("data");
+        assert_eq!(with_lost_commits(&data), None);
+        let (first, second) = (keep("1-100").unwrap(), keep("3-200").unwrap());
+        assert!(keep("1-100").unwrap_err().ends_with("is kept already"));
+        assert!(!remove_diverged(&data).unwrap() && data.exists() && first.exists());
+        fs::remove_dir_all(first).unwrap();
+        assert_eq!(with_lost_commits(&data), Some(second));
     }
 
     #[test]

@@ -178,17 +178,31 @@ pub(crate) fn any_in(
     range: std::ops::Range<Lsn>,
     counts: impl Fn(&Commit) -> bool,
 ) -> Option<bool> {
-    let mut reader = Reader::new(version);
-    let mut segment = range.start.0 - range.start.0 % wal.segment_bytes();
-    while segment < range.end.0 && !range.is_empty() {
-        let commits = reader.segment(wal, Lsn(segment))?;
-        if commits
-            .iter()
-            .any(|it| range.contains(&it.start) && counts(it))
-        {
+    for commits in by_segment(wal, version, range) {
+        if commits?.iter().any(&counts) {
             return Some(true);
         }
-        segment += wal.segment_bytes();
     }
     Some(false)
+}
+
+/// The commits in `range` of the local WAL, one segment at a time. A segment that cannot be read is `None`.
+pub(crate) fn by_segment(
+    wal: &LocalWal,
+    version: PgVersion,
+    range: std::ops::Range<Lsn>,
+) -> impl Iterator<Item = Option<Vec<Commit>>> {
+    let mut reader = Reader::new(version);
+    let (size, end) = (wal.segment_bytes(), range.end.0);
+    let first = if range.is_empty() {
+        end
+    } else {
+        wal.floor(range.start).0
+    };
+    let segments = std::iter::successors(Some(first), move |at| at.checked_add(size));
+    segments.take_while(move |at| *at < end).map(move |at| {
+        let mut commits = reader.segment(wal, Lsn(at))?;
+        commits.retain(|it| range.contains(&it.start));
+        Some(commits)
+    })
 }

@@ -3,6 +3,7 @@
 //! The API port opens before the store is reachable, and reports that state. Start-up waits out problems that may pass (`obstacle`).
 
 mod creation;
+mod own_recovery;
 mod tasks;
 mod volume;
 
@@ -114,6 +115,13 @@ async fn run(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     choose_binaries(config, &mut settings, &mut signals).await?;
     let variables = apply_variables(config, &settings, &joined, &mut signals).await?;
     let instance = open_instance(config, &settings, lock, &mut signals).await?;
+    Box::pin(own_recovery::finish(
+        config,
+        &instance,
+        (&store, &guard),
+        &mut signals,
+    ))
+    .await?;
     let previous_variables = variables.previous.clone();
     let tasks = tasks::start(config, &settings, &api, &store, variables, &mut signals).await?;
 

@@ -1,11 +1,15 @@
 //! The only member of a cluster restarts as a plain PostgreSQL does.
 
 use std::fs;
+use std::io::Write as _;
+use std::path::Path;
 use std::process::Command;
 
 use crate::backups::repository;
-use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, as_database_user, give, wait_until};
+use crate::copies::archive_everything;
 use crate::etcd::Etcd;
+use crate::stanzas::await_writes;
 
 const TIMELINE: &str = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)::int";
 
@@ -121,4 +125,102 @@ fn an_earlier_copy_of_its_data_takes_writes() {
     node.query("CREATE TABLE later AS TABLE cache");
     assert_eq!(node.query("TABLE later"), "1");
     assert!(node.log().contains(finding), "{}", node.log());
+}
+
+/// The initial settings of a cluster that archives to this directory with its own command.
+fn archiving_to(archive: &Path) -> String {
+    format!(
+        "{{ttl: 20, loop_wait: 1, retry_timeout: 2, postgresql: {{parameters: {{archive_mode: 'on', archive_command: 'cp %p {}/%f'}}}}}}",
+        archive.display()
+    )
+}
+
+/// Archives the rows 2 and 3 with a restore point between them, and puts back the data from before them as a backup tool would. The member is
+/// left stopped.
+fn restore_by_hand(cluster: &mut Cluster, archive: &Path, target: &str) {
+    let copies = repository();
+    let copy = copies.path().join("data");
+    cluster.nodes[0].query("CREATE TABLE t AS SELECT 1 AS v");
+    restart(cluster, |node| {
+        run(Command::new("cp").arg("-a").args([&node.data(), &copy]));
+    });
+    let node = &mut cluster.nodes[0];
+    node.query("INSERT INTO t VALUES (2)");
+    node.query("SELECT pg_create_restore_point('between')");
+    node.query("INSERT INTO t VALUES (3)");
+    archive_everything(node);
+    assert!(node.stop().success());
+    fs::remove_dir_all(node.data()).unwrap();
+    run(Command::new("cp").arg("-a").args([&copy, &node.data()]));
+    let command = format!("restore_command = 'cp {}/%f %p'", archive.display());
+    configure(node, &format!("{command}\n{target}"));
+    fs::write(node.data().join("recovery.signal"), "").unwrap();
+    give(&node.data().join("recovery.signal"));
+}
+
+fn configure(node: &Node, lines: &str) {
+    let path = node.data().join("postgresql.auto.conf");
+    let mut file = fs::OpenOptions::new().append(true).open(path).unwrap();
+    writeln!(file, "{lines}").unwrap();
+}
+
+#[test]
+fn a_recovery_that_the_user_has_set_up_pauses_and_ends_at_its_target() {
+    let archive = repository();
+    let settings = archiving_to(archive.path());
+    let mut cluster = Cluster::start_with(1, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
+    let target = "recovery_target_name = 'between'";
+    restore_by_hand(&mut cluster, archive.path(), target);
+    let node = &mut cluster.nodes[0];
+    let start_until_paused = |node: &mut Node| {
+        node.start();
+        wait_until("the recovery pauses", TIMEOUT, || {
+            node.sql("SELECT pg_is_wal_replay_paused()") == Ok("t".to_owned())
+        });
+        assert_eq!(node.query("SELECT sum(v) FROM t"), "3");
+    };
+    start_until_paused(node);
+    assert!(node.stop().success());
+    assert_eq!(node.postmaster(), None);
+    start_until_paused(node);
+    let postmaster = node.postmaster();
+    node.query("SELECT pg_wal_replay_resume()");
+    await_writes(node);
+    assert_eq!(node.postmaster(), postmaster);
+    node.query("INSERT INTO t VALUES (10)");
+    restart(&mut cluster, |_| {});
+    assert_eq!(cluster.nodes[0].query("SELECT sum(v) FROM t"), "13");
+}
+
+#[test]
+fn a_recovery_that_misses_its_target_opens_nothing_and_can_be_corrected() {
+    let archive = repository();
+    let settings = archiving_to(archive.path());
+    let mut cluster = Cluster::start_with(1, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
+    let target = "recovery_target_name = 'never'";
+    restore_by_hand(&mut cluster, archive.path(), target);
+    let node = &mut cluster.nodes[0];
+    node.start();
+    assert!(!node.ended(TIMEOUT).success());
+    node.await_log("PostgreSQL has ended during the recovery");
+    configure(node, "recovery_target_name = ''");
+    node.start();
+    await_writes(node);
+    assert_eq!(node.query("SELECT sum(v) FROM t"), "6");
+}
+
+/// Another member may lead, so PostgreSQL must not promote itself.
+#[test]
+fn a_member_of_a_shared_store_ignores_the_users_recovery() {
+    let (archive, etcd) = (repository(), Etcd::start());
+    let settings = archiving_to(archive.path());
+    let (mut cluster, _wires) =
+        Cluster::start_over(&etcd, 1, &[("PATRONI_BOOTSTRAP_DCS", &settings)]);
+    restore_by_hand(&mut cluster, archive.path(), "");
+    let node = &mut cluster.nodes[0];
+    node.start();
+    wait_until("the server answers", TIMEOUT, || {
+        node.sql("SELECT 1").is_ok()
+    });
+    assert_eq!(node.query("SELECT sum(v) FROM t"), "1");
 }

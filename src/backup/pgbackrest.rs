@@ -224,14 +224,20 @@ pub(crate) async fn change_stanza(
         });
         run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
     };
-    match attempt().await {
-        Err(ProgramError::Failed(why)) if why.contains(unfinished_stanza::COMPLAINT) => {
-            for repository in &repositories {
-                unfinished_stanza::remove(address, *repository).await?;
+    let first = attempt().await;
+    let mut has_removed = false;
+    if let Err(ProgramError::Failed(_)) = first {
+        for repository in &repositories {
+            match unfinished_stanza::remove(address, *repository).await {
+                Ok(is_removed) => has_removed |= is_removed,
+                // The first failure is the one that tells users more.
+                Err(error) => tracing::debug!("cannot remove an unfinished stanza: {error}"),
             }
-            attempt().await
         }
-        other => other,
+    }
+    match has_removed {
+        true => attempt().await,
+        false => first,
     }
 }
 

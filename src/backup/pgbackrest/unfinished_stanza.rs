@@ -1,4 +1,5 @@
-//! Removes what an interrupted `stanza-create` has left. pgBackRest writes `archive.info` before `backup.info`, and refuses a stanza with only one.
+//! Removes what an interrupted `stanza-create` has left. pgBackRest refuses a stanza that has `archive.info` without `backup.info`, or
+//! the temporary file of a write that found no room.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +9,14 @@ use serde::Deserialize;
 use super::{ProgramError, WRITE_COMMAND_TIMEOUT, command, list, run};
 use crate::options::Address;
 
-/// pgBackRest's message about such a stanza.
-pub(super) const COMPLAINT: &str = "archive.info exists but backup.info is missing";
-
 #[derive(Deserialize)]
 struct Entry {
     #[serde(rename = "type")]
     kind: String,
 }
 
-/// Does nothing if the stanza has any other file, because then it has lost its `backup.info` and may hold the only copy of something.
-pub(super) async fn remove(address: &Address, repository: u32) -> Result<(), ProgramError> {
+/// Returns whether it has removed anything. A stanza with any other file is left alone, because it may hold the only copy of something.
+pub(super) async fn remove(address: &Address, repository: u32) -> Result<bool, ProgramError> {
     let mut is_begun = false;
     for part in ["archive", "backup"] {
         let folder = format!("{part}/{}", address.stanza());
@@ -27,13 +25,13 @@ pub(super) async fn remove(address: &Address, repository: u32) -> Result<(), Pro
             serde_json::from_str(&listed).map_err(|it| InfoError::Unreadable(it.to_string()))?;
         for (name, _) in entries.iter().filter(|it| it.1.kind != "path") {
             if !name.starts_with("archive.info") && name != "backup.info.pgbackrest.tmp" {
-                return Ok(());
+                return Ok(false);
             }
             is_begun = true;
         }
     }
     if !is_begun {
-        return Ok(());
+        return Ok(false);
     }
     // pgBackRest deletes only a stanza that is stopped. With locks of their own, these commands stop nothing else.
     let locks = format!(
@@ -46,5 +44,5 @@ pub(super) async fn remove(address: &Address, repository: u32) -> Result<(), Pro
         command.arg(&locks).args(words);
         run(command, Some(WRITE_COMMAND_TIMEOUT)).await?;
     }
-    Ok(())
+    Ok(true)
 }

@@ -197,7 +197,8 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Parts) -> Answer {
     Ok(api.json(&api.shown_to(&request, json!(document(&report))).await))
 }
 
-/// `POST /backup`. The body is `{"type": "full" | "diff" | "incr"}`, or empty for the kind that is due.
+/// `POST /backup`. The body is `{"type": "full" | "diff" | "incr"}`, or empty for the kind that is due. `{"new_repository": true}`
+/// replaces a lost repository.
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, BodyRequirement::Optional).await?;
     let backups = api.backups()?;
@@ -210,7 +211,14 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
             Some(kind.ok_or_else(wrong)?)
         }
     };
-    let request = |reply| BackupRequest::Make(kind, reply);
+    let is_new = body
+        .get("new_repository")
+        .map_or(Some(false), Value::as_bool);
+    let is_new = is_new.ok_or_else(|| api.text(400, "new_repository must be true or false"))?;
+    let request = |reply| match is_new {
+        true => BackupRequest::NewRepository(reply),
+        false => BackupRequest::Make(kind, reply),
+    };
     let taken = ask_through(&backups.requests, Some(WORKER_TIMEOUT), request).await;
     Ok(answer_to(&api, taken))
 }

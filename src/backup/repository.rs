@@ -3,6 +3,7 @@
 pub(crate) mod commits;
 pub(crate) mod gaps;
 pub(crate) mod history_cache;
+pub(crate) mod places;
 pub(crate) mod restore_dates;
 pub(crate) mod saved_configuration;
 pub mod scan;

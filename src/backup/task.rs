@@ -46,7 +46,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::context::Context;
 use crate::repository::history_cache::Histories;
-use crate::repository::unmounted::MissingRepositories;
 use delegate::Delegate;
 use error::BackupError;
 use role::{is_responsible, responsibility_ended};
@@ -117,7 +116,7 @@ pub fn start(
         failed: 0,
         failed_on_base: BTreeSet::new(),
         tried: None,
-        away: MissingRepositories::default(),
+        misses_stanza: false,
         histories: Histories::default(),
         logged: LogDedup::default(),
         waits: LogDedup::default(),
@@ -152,11 +151,12 @@ struct BackupWorker {
     /// How many attempts in a row have failed.
     failed: u32,
     /// The repositories whose next backup is a full one, because one that builds on another has failed. The fault may lie in that other backup,
-    /// as when pgBackRest before 2.60 has stored a file that was truncated meanwhile.
+    /// as when pgBackRest before 2.59.2 has stored the blocks of a file that `VACUUM` truncated meanwhile.
     failed_on_base: BTreeSet<u32>,
     /// The last trial restore on this member. It is kept here because pgBackRest before 2.41 cannot record it in the repository.
     tried: Option<TrialResult>,
-    away: MissingRepositories,
+    /// At the last reading, a repository lacked the stanza that it has had.
+    misses_stanza: bool,
     histories: Histories,
     logged: LogDedup,
     /// Suppresses repeats of the log line about WAL that waits for the archive.
@@ -175,6 +175,8 @@ struct BackupWorker {
 enum LeaderRequest {
     /// A backup of this kind, or of the kind that is due if `None`.
     Backup(Option<Kind>),
+    /// A full backup, with a new stanza in each repository that has lost its own.
+    NewRepository,
     /// A restore in place to an earlier moment.
     Restore(RestoreSpec),
     /// Whether the backup with this label is exempt from expiry.
@@ -286,6 +288,7 @@ impl BackupWorker {
                         }
                         Some(BackupRequest::Keep(label, is_kept, reply)) => (LeaderRequest::Keep(label, is_kept), reply),
                         Some(BackupRequest::Make(kind, reply)) => (LeaderRequest::Backup(kind), reply),
+                        Some(BackupRequest::NewRepository(reply)) => (LeaderRequest::NewRepository, reply),
                         Some(BackupRequest::Restore(restore_spec, reply)) => (LeaderRequest::Restore(restore_spec), reply),
                         None => return false,
                     });
@@ -392,7 +395,7 @@ impl BackupWorker {
                 done = &mut work => return done,
                 Some(request) = self.requests.recv() => match request {
                     BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
-                    BackupRequest::Make(_, reply) | BackupRequest::Restore(_, reply) | BackupRequest::Keep(_, _, reply) => {
+                    BackupRequest::Make(_, reply) | BackupRequest::NewRepository(reply) | BackupRequest::Restore(_, reply) | BackupRequest::Keep(_, _, reply) => {
                         let _gone = reply.send(busy.clone()).is_err();
                     }
                 },

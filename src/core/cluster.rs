@@ -469,6 +469,8 @@ pub struct Primaries {
     pub fork: Option<Fork>,
     /// The name under which the cluster owns its backups.
     pub stanza: Option<stanza::Identity>,
+    /// A hash for each configured repository that has had the cluster's stanza. No member creates a stanza there unasked.
+    pub repositories: BTreeSet<stanza::Token>,
     /// The highest timeline number that was given to a promotion, for each system identifier that the cluster has had (`ha::history::timelines`).
     pub timelines: BTreeMap<SystemId, Timeline>,
     /// The members that may take writes without a lease, because they have seen a pause and not its end (`ha::writing::unleased`).

@@ -194,6 +194,9 @@ struct Now {
     /// Take a full backup that is exempt from expiry.
     #[arg(long, conflicts_with = "kind")]
     keep: bool,
+    /// Begin a new repository with a full backup, because the cluster's is lost for good.
+    #[arg(long, conflicts_with = "kind")]
+    new_repository: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -377,9 +380,8 @@ impl Session<'_> {
                 Kind::Diff => "diff",
                 Kind::Incr => "incr",
             });
-        let (body, is_over) = (json!({ "type": kind }), |reported: Backups| {
-            reported.running.is_none().then_some(reported)
-        });
+        let body = json!({"type": kind, "new_repository": arguments.new_repository});
+        let is_over = |reported: Backups| reported.running.is_none().then_some(reported);
         let mut before: Backups = ask_among(&peers, &view.cluster).await?;
         let mut begun = leader.post("backup", &body, REQUEST_TIMEOUT).await;
         // A cluster begins its first backup unasked, as after a move.

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use howdah_core::cluster::Member;
 use howdah_peers::Members;
 use howdah_view::backups::document::Backups;
+use howdah_view::backups::sharing;
 use howdah_view::production::findings::{self, Finding};
 use howdah_view::production::{Facts, hazards};
 use hyper::Method;
@@ -49,18 +50,32 @@ impl Session<'_> {
                 Err(why) => vec![findings::unchecked("the voters", &why)],
             }
         };
-        let (of_members, voters, backups) = tokio::join!(
+        let (of_members, voters, reports) = tokio::join!(
             join_all(members().map(|member| facts_at(&peers, member, "check?login=on"))),
             voters,
-            of_backups(&peers, view.cluster.leader_member())
+            join_all(members().map(|member| backups_of(&peers, member)))
         );
+        let leaders = (members().zip(&reports))
+            .find(|(member, _)| view.cluster.is_led_by(&member.name))
+            .map_or(Err("the cluster has no leader"), |(_, report)| {
+                report.as_ref().map(Option::as_ref).map_err(String::as_str)
+            });
         // A finding that several members share is shown once, with their names.
         let mut found: Vec<(Finding, Vec<&str>)> = Vec::new();
-        for (member, facts) in members().zip(&of_members) {
-            let findings = match facts {
+        for ((member, facts), report) in members().zip(&of_members).zip(&reports) {
+            let mut findings = match facts {
                 Ok(facts) => of_member(member, facts),
                 Err(why) => vec![findings::unchecked("the member", why)],
             };
+            match (facts, leaders, report) {
+                (Ok(_), Ok(Some(leaders)), Ok(Some(own))) => {
+                    findings.extend(sharing::findings(leaders, own));
+                }
+                (Ok(_), Ok(Some(_)), Err(why)) => {
+                    findings.push(findings::unchecked("the member's backup repository", why));
+                }
+                _ => {}
+            }
             // A lacking locale has a finding of its own.
             let locale = facts
                 .as_ref()
@@ -78,7 +93,10 @@ impl Session<'_> {
                 }
             }
         }
-        let backups = backups.unwrap_or_else(|why| vec![findings::unchecked("the backups", &why)]);
+        let backups = leaders.map_or_else(
+            |why| vec![findings::unchecked("the backups", why)],
+            findings::of_backups,
+        );
         let of_cluster = findings::of_members(members().count())
             .into_iter()
             .chain(voters)
@@ -258,14 +276,13 @@ pub(super) async fn cost_of_leader_change(peers: &Members, leader: &Member) -> O
     hazards::of_leader_change(&facts.ok()?.ok()?)
 }
 
-async fn of_backups(peers: &Members, leader: Option<&Member>) -> Result<Vec<Finding>, String> {
-    let leader = leader.ok_or("the cluster has no leader")?;
-    let report = ask(peers, leader, Method::GET, "backups").await?;
+/// Returns `None` if the member has no backups configured.
+async fn backups_of(peers: &Members, member: &Member) -> Result<Option<Backups>, String> {
+    let report = ask(peers, member, Method::GET, "backups").await?;
     let report: Option<Backups> = report
         .map(serde_json::from_value)
         .transpose()
         .map_err(|error| error.to_string())?;
     // Patroni answers an unknown path with its status.
-    let report = report.filter(|report| report.repository.is_some());
-    Ok(findings::of_backups(report.as_ref()))
+    Ok(report.filter(|report| report.repository.is_some()))
 }

@@ -9,4 +9,5 @@ pub mod remedies;
 pub mod replica;
 pub mod report;
 pub mod restore_spec;
+pub mod sharing;
 pub mod timelines;

@@ -8,9 +8,11 @@ use std::process::Command;
 use serde_json::Value;
 use testkit::host::backups::BACKUP_TIMEOUT;
 
-use crate::cluster::{Cluster, TIMEOUT, give, short_lease, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
+use crate::restore::ctl;
 use crate::small::Small;
+use crate::stanzas::{await_writes, restored, write};
 
 /// A directory that the members may write to.
 pub(crate) fn repository() -> tempfile::TempDir {
@@ -125,6 +127,7 @@ fn a_second_repository_has_its_own_backups_and_one_that_is_lost_is_not_missed() 
     for folder in ["backup", "archive"] {
         fs::remove_dir_all(dir.path().join(folder)).unwrap();
     }
+    ctl(node, &["backup", "now", "--new-repository"]).unwrap();
     let wish = format!("{{\"target_time\": \"{then}\"}}");
     wait_until("it is restored from the second", BACKUP_TIMEOUT, || {
         let _refused = node.ask("POST", "/restore", &wish);
@@ -198,6 +201,45 @@ fn a_full_repository_is_told_and_used_again_once_there_is_room() {
     node.await_backups(&["full"]);
     drop(cluster);
     drop(small);
+}
+
+#[test]
+fn a_repository_that_is_full_at_the_first_start_gets_a_backup_once_there_is_room() {
+    let dir = repository();
+    let small = Small::mount(dir.path(), "size=100m");
+    let filler = dir.path().join("filler");
+    fs::write(&filler, vec![0; 100 << 20]).unwrap();
+    let cluster = Cluster::start_with(1, &[at(dir.path())]);
+    let node = &cluster.nodes[0];
+    node.await_trouble("No space left");
+    fs::remove_file(filler).unwrap();
+    wait_until("there is a backup", TIMEOUT * 2, || {
+        node.kinds() == ["full"]
+    });
+    drop(cluster);
+    drop(small);
+}
+
+#[test]
+fn a_backup_that_fails_on_its_base_is_followed_by_a_full_one_at_once() {
+    let dir = repository();
+    let cluster = Cluster::start_with(1, &[at(dir.path())]);
+    let node = &cluster.nodes[0];
+    node.await_backups(&["full"]);
+    let back_up = || {
+        wait_until("no backup runs", TIMEOUT, || {
+            node.backups()["running"].is_null()
+        });
+        ctl(node, &["backup", "now", "--type=incr"]).unwrap()
+    };
+    back_up();
+    assert_eq!(node.kinds(), ["full", "incr"]);
+    for name in ["backup.manifest", "backup.manifest.copy"] {
+        fs::write(dir.path().join("backup/demo/latest").join(name), "damage").unwrap();
+    }
+    back_up();
+    assert_eq!(node.kinds(), ["full", "incr", "full"]);
+    node.await_log("the incr backup has failed");
 }
 
 /// While the repository rejects writes, PostgreSQL keeps its WAL until its own disk is full.
@@ -364,21 +406,91 @@ fn a_repository_that_hangs_does_not_block_the_loop() {
     node.kill();
 }
 
+/// Makes an empty directory that the members may write to, as a share leaves one when it is unmounted.
+fn mount_point(path: &Path) {
+    fs::create_dir(path).unwrap();
+    give(path);
+}
+
 #[test]
-fn a_repository_that_is_unmounted_right_after_the_first_backup_is_waited_for() {
+fn a_lost_repository_is_begun_anew_only_on_command_or_under_other_settings() {
     let dir = repository();
     let mounted = dir.path().join("backups");
-    fs::create_dir(&mounted).unwrap();
-    give(&mounted);
-    let cluster = Cluster::start_with(1, &[at(&mounted)]);
-    let node = &cluster.nodes[0];
+    mount_point(&mounted);
+    let mut cluster = Cluster::start_with(1, &[at(&mounted)]);
+    let node = &mut cluster.nodes[0];
     node.await_backups(&["full"]);
-    fs::rename(&mounted, dir.path().join("elsewhere")).unwrap();
-    let mut answer = (409, String::new());
-    wait_until("the first backup is over", BACKUP_TIMEOUT, || {
-        answer = node.ask("POST", "/backup", "").unwrap();
-        answer.0 != 409
-    });
-    assert!(answer.1.contains("is it mounted?"), "{answer:?}");
-    assert!(!mounted.join("archive/demo/archive.info").exists());
+    let lose = |node: &mut Node, (name, value): (&str, &Path)| {
+        assert!(node.stop().success());
+        for folder in ["archive", "backup"] {
+            fs::remove_dir_all(mounted.join(folder)).unwrap();
+        }
+        (node.environment).insert(name.to_owned(), value.display().to_string());
+        node.start();
+        await_writes(node);
+    };
+    // A new store does not know the repository, but the member does.
+    lose(node, ("PATRONI_RAFT_DATA_DIR", &node.dir.join("new-store")));
+    let refusal = ctl(node, &["backup", "now"]).unwrap_err();
+    assert!(refusal.contains("is it mounted?"), "{refusal}");
+    assert!(files(&mounted).is_empty());
+    ctl(node, &["backup", "now", "--new-repository"]).unwrap();
+    assert_eq!(node.kinds(), ["full"]);
+
+    lose(node, ("PATRONI_BACKUP_STANZA", Path::new("other")));
+    node.await_backups(&["full"]);
+}
+
+#[test]
+fn a_leader_that_has_never_seen_the_repository_keeps_its_wal_until_that_is_mounted() {
+    let (dir, etcd) = (repository(), Etcd::start());
+    let (mounted, share) = (dir.path().join("backups"), dir.path().join("share"));
+    mount_point(&mounted);
+    let (mut cluster, _wires) = Cluster::prepare_over(&etcd, 2);
+    for node in &mut cluster.nodes {
+        let (name, value) = at(&mounted);
+        node.environment.insert(name.to_owned(), value.to_owned());
+    }
+    cluster.nodes[0].start();
+    cluster.nodes[0].await_backups(&["full"]);
+    write(&cluster.nodes[0], "early");
+    fs::rename(&mounted, &share).unwrap();
+    mount_point(&mounted);
+    cluster.nodes[1].start();
+    cluster.await_healthy();
+    cluster.switchover(1);
+    let node = &cluster.nodes[1];
+    await_writes(node);
+    node.query("INSERT INTO words VALUES ('held')");
+    let refusal = ctl(node, &["backup", "now"]).unwrap_err();
+    assert!(refusal.contains("is it mounted?"), "{refusal}");
+    assert!(files(&mounted).is_empty());
+
+    fs::rename(&share, &mounted).unwrap();
+    write(node, "late");
+    assert_eq!(restored(&mounted, &[]).unwrap(), "early held late");
+}
+
+#[test]
+fn the_check_names_a_standby_that_has_another_repository() {
+    let (first, second) = (repository(), repository());
+    let mut cluster = Cluster::start_with(2, &[at(first.path())]);
+    let leader = cluster.await_primary();
+    let standby = cluster.others(leader)[0];
+    cluster.nodes[leader].await_backups(&["full"]);
+    let check = |cluster: &Cluster| ctl(&cluster.nodes[leader], &["check"]).unwrap_err();
+    let said = check(&cluster);
+    assert!(!said.contains("backup ("), "{said}");
+
+    let node = &mut cluster.nodes[standby];
+    assert!(node.stop().success());
+    let (name, value) = at(second.path());
+    node.environment.insert(name.to_owned(), value.to_owned());
+    node.start();
+    cluster.await_healthy();
+    cluster.switchover(standby);
+    cluster.nodes[standby].await_backups(&["full"]);
+    let (said, name) = (check(&cluster), &cluster.nodes[leader].name);
+    let finding = format!("backup ({name}): this member sees none of the leader's backups");
+    assert!(said.contains(&finding), "{said}");
 }

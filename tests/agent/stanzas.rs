@@ -10,6 +10,7 @@ use testkit::releases::stored;
 use crate::backups::{at, files, repository};
 use crate::cluster::{Cluster, Node, TIMEOUT, as_database_user, give, wait_until};
 use crate::copies::{archive_everything, copy_of};
+use crate::restore::ctl;
 
 pub(crate) const WORDS: &str = "SELECT string_agg(word, ' ' ORDER BY word) FROM words";
 
@@ -398,12 +399,17 @@ fn a_stanza_whose_creation_was_interrupted_is_created_again_unless_it_has_wal() 
     let archive = dir.path().join("archive/demo");
     fs::remove_dir_all(dir.path().join("backup/demo")).unwrap();
     let info = fs::read(archive.join("archive.info")).unwrap();
-    node.start();
-    node.await_log("backup.info is missing");
+    let begin_anew = |node: &mut Node| {
+        node.start();
+        node.await_trouble("--new-repository");
+        ctl(node, &["backup", "now", "--new-repository"])
+    };
+    let refusal = begin_anew(node).unwrap_err();
+    assert!(refusal.contains("backup.info is missing"), "{refusal}");
     assert_eq!(fs::read(archive.join("archive.info")).unwrap(), info);
 
     assert!(node.stop().success());
     fs::remove_dir_all(archive.join("15-1")).unwrap();
-    node.start();
-    node.await_backups(&["full"]);
+    begin_anew(node).unwrap();
+    assert_eq!(node.kinds(), ["full"]);
 }

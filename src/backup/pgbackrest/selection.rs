@@ -78,21 +78,43 @@ pub(super) async fn only(
     Ok(command)
 }
 
-/// A repository's path, from the user's variable or the configuration files.
+/// Where a repository is.
+#[derive(Debug)]
+pub(crate) struct Location {
+    /// The host, bucket or container. It is empty for a local directory.
+    pub service: String,
+    pub path: String,
+}
+
+/// A repository's location, from the user's variables or the configuration files. It blocks.
+pub(crate) fn location(address: &Address, repository: u32) -> io::Result<Location> {
+    const OF_SERVICE: [&str; 7] = [
+        "host",
+        "sftp-host",
+        "s3-endpoint",
+        "s3-bucket",
+        "azure-account",
+        "azure-container",
+        "gcs-bucket",
+    ];
+
+    let text = configuration_for(|it| it == repository, address.configuration())?;
+    let value = |name: &str| {
+        let option = format!("repo{repository}-{name}");
+        let mut settings = text.lines().filter_map(|it| it.split_once('='));
+        let in_files = settings.rfind(|(name, _)| name.trim() == option);
+        (given(&option).map(|it| it.to_string_lossy().into_owned()))
+            .or(in_files.map(|(_, value)| value.trim().to_owned()))
+    };
+    Ok(Location {
+        service: Vec::from_iter(OF_SERVICE.into_iter().filter_map(value)).join(" "),
+        path: value("path").unwrap_or_else(|| "/var/lib/pgbackrest".to_owned()),
+    })
+}
+
 pub(super) async fn path_of(address: &Address, repository: u32) -> Result<String, ProgramError> {
-    let option = format!("repo{repository}-path");
-    if let Some(path) = given(&option) {
-        return Ok(path.to_string_lossy().into_owned());
-    }
-    let reading = spawn_blocking_with(address, move |it| {
-        configuration_for(|it| it == repository, it.configuration())
-    });
-    let text = reading.await.map_err(not_run)?;
-    let mut settings = text.lines().filter_map(|it| it.split_once('='));
-    let found = settings.rfind(|(name, _)| name.trim() == option);
-    Ok(found
-        .map_or("/var/lib/pgbackrest", |(_, path)| path.trim())
-        .to_owned())
+    let reading = spawn_blocking_with(address, move |it| location(it, repository));
+    Ok(reading.await.map_err(not_run)?.path)
 }
 
 /// The user's variables for other repositories, and those for the files that [`configuration_for`] has joined.

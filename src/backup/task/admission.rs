@@ -46,7 +46,7 @@ impl BackupWorker {
             tracing::info!("backups: {stanza} continues with another major version");
         }
         // A new stanza would make a copy its owner while the original's directory is not mounted.
-        let is_new = owners().any(|it| it.is_none()) && !self.away.is_any();
+        let is_new = owners().any(|it| it.is_none()) && !self.misses_stanza;
         if is_new {
             pgbackrest::change_stanza(&address, settings, StanzaChange::Create, judged()).await?;
             tracing::info!(

@@ -6,6 +6,7 @@ use howdah_member::task::update_report;
 use howdah_postgres::Settings;
 use howdah_support::{causes, clock};
 use howdah_view::backups::inventory::{Inventory, Kind, Repository};
+use howdah_view::backups::remedies;
 use howdah_view::backups::report::{BackupRequest, RequestOutcome};
 use howdah_view::backups::restore_spec::RestoreSpec;
 use tokio::sync::oneshot;
@@ -57,6 +58,7 @@ impl BackupWorker {
                 None
             }
             Some((LeaderRequest::Backup(wanted), reply)) => Some((wanted, reply)),
+            Some((LeaderRequest::NewRepository, reply)) => Some((Some(Kind::Full), reply)),
             None => None,
         };
         let now = clock::wall();
@@ -85,7 +87,19 @@ impl BackupWorker {
             if let Some(reply) = reply.take() {
                 let _gone = reply.send(RequestOutcome::Begun(kind)).is_err();
             }
-            match self.make(backup, settings, there, kind, is_alone).await {
+            let mut made = self.make(backup, settings, there, kind, is_alone).await;
+            if let Err(error) = &made
+                && kind != Kind::Full
+            {
+                let (word, reason) = (kind.word(), remedies::added_to(&error.to_string()));
+                tracing::warn!(
+                    "backups: the {word} backup has failed, so a full one follows: {reason}"
+                );
+                made = self
+                    .make(backup, settings, there, Kind::Full, is_alone)
+                    .await;
+            }
+            match made {
                 Ok(None) => {}
                 Ok(Some((restore_spec, reply))) => {
                     update_report(&self.report, |report| report.running = None);
@@ -181,7 +195,7 @@ impl BackupWorker {
                 made = &mut making => break made,
                 Some(request) = self.requests.recv() => match request {
                     BackupRequest::Look(freshness, reply) => self.look(freshness, reply).await,
-                    BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => drop(reply.send(RequestOutcome::Busy(kind))),
+                    BackupRequest::Make(_, reply) | BackupRequest::NewRepository(reply) | BackupRequest::Keep(_, _, reply) => drop(reply.send(RequestOutcome::Busy(kind))),
                     BackupRequest::Restore(_, reply) if backup.is_of_move => drop(reply.send(RequestOutcome::NotLeader)),
                     BackupRequest::Restore(restore_spec, reply) => {
                         tracing::warn!("backups: the {} backup is cancelled for a restore", kind.word());

@@ -5,7 +5,7 @@ use howdah_config::Backup;
 use howdah_core::stanza::Trust;
 use howdah_core::types::WallTime;
 use howdah_member::dcs::Freshness;
-use howdah_member::task::update_report;
+use howdah_member::task::{MemberView, update_report};
 use howdah_postgres::Settings;
 use howdah_postgres::upgrade::marks;
 use howdah_support::clock;
@@ -14,11 +14,11 @@ use howdah_view::backups::report;
 use howdah_view::backups::timelines::Cause;
 use tokio::sync::oneshot;
 
-use super::{BackupWorker, archiver_status, local, role};
+use super::{BackupWorker, LeaderRequest, archiver_status, local, role};
 use crate::options::Address;
 use crate::pgbackrest::ProgramError;
 use crate::planning;
-use crate::repository::scan;
+use crate::repository::{places, scan};
 
 impl BackupWorker {
     /// Whether WAL has been waiting for more than a moment, or the archive lacks some that is still to come.
@@ -84,6 +84,17 @@ impl BackupWorker {
             ..role::cluster_facts(&*view)
         };
         let mut inventory = scan::read_inventory(&address, &mut self.histories, &facts).await?;
+        let mut missing = Vec::new();
+        // A move's stanza is not the cluster's.
+        if let Some(system_id) = facts.system_id.as_ref().filter(|_| !backup.is_of_move) {
+            let data = places::Data {
+                system_id,
+                predecessor: facts.predecessor.as_ref(),
+            };
+            missing = self
+                .mark_missing(&address, &*view, data, &mut inventory)
+                .await?;
+        }
         self.last_commits
             .fill_in(&address, settings, &mut inventory)
             .await;
@@ -132,28 +143,62 @@ impl BackupWorker {
             return Ok(inventory);
         }
         let report = self.report.borrow().clone();
-        let left_out = report.left_out().into_iter().map(|text| (true, text));
+        // The leader reports a missing stanza as the reason for its failure.
+        missing.retain(|_| !role::is_responsible(&*view, clock::now()));
+        let unused = (missing.into_iter().chain(report.left_out())).map(|text| (true, text));
         let mut all = report
             .gaps()
             .into_iter()
             .chain(report.foreign())
-            .chain(left_out);
+            .chain(unused);
         let open = all.find(|(is_open, _)| *is_open);
         if let Some((_, text)) = open.filter(|(_, text)| self.gaps.is_new_line(text)) {
             tracing::error!("backups: {text}");
-        }
-        // Every reading counts, so that a directory is remembered as soon as its stanza has been created or upgraded.
-        let ours = self.context.view.get().system_id().cloned();
-        if let Some(ours) = ours {
-            let data_dir = &settings.data_dir;
-            self.away
-                .look(backup, data_dir, &mut inventory, &ours)
-                .await;
         }
         // What users see as foreign must get into the record too, and a standby has no other reading.
         if !view.is_leader(clock::now()) || inventory.present().any(|it| !it.foreign.is_empty()) {
             drop(self.ownership.check(&inventory));
         }
         Ok(inventory)
+    }
+
+    /// Marks the repositories that lack the cluster's stanza as unusable, and returns why. The leader tells the store which ones have had it.
+    ///
+    /// `view` must be older than `inventory`, or a stanza that was created in between would count as missing.
+    async fn mark_missing(
+        &mut self,
+        address: &Address,
+        view: &dyn MemberView,
+        data: places::Data<'_>,
+        inventory: &mut Inventory,
+    ) -> Result<Vec<String>, ProgramError> {
+        let stored = view.last_cluster().map(|it| &it.primaries.repositories);
+        let stored = stored.cloned().unwrap_or_default();
+        let surveyed = places::survey(address, inventory, data, &stored).await;
+        let places::Survey {
+            places,
+            mut missing,
+        } = surveyed.map_err(|error| {
+            let directory = address.directory().display();
+            ProgramError::Failed(format!("cannot read the files in {directory}: {error}"))
+        })?;
+        if places != stored && view.is_leader(clock::now()) {
+            let recording = role::change_primaries(&self.context, &*self.store, |it| {
+                it.repositories.clone_from(&places);
+                Ok(())
+            });
+            // The next reading tries again.
+            if let Err(error) = recording.await {
+                tracing::warn!("backups: cannot note the repositories in the store: {error:#}");
+            }
+        }
+        missing.retain(|_| !matches!(self.asked, Some((LeaderRequest::NewRepository, _))));
+        self.misses_stanza = !missing.is_empty();
+        for there in &mut inventory.repositories {
+            if let Some((_, text)) = missing.iter().find(|(number, _)| *number == there.number) {
+                there.trouble = Some(text.clone());
+            }
+        }
+        Ok(missing.into_iter().map(|(_, text)| text).collect())
     }
 }

@@ -4,6 +4,10 @@ use howdah_support::remedies::{Table, find, joined};
 
 const REMEDIES: &Table = &[
     (
+        &["is it mounted?"],
+        "Otherwise mount it on every member, or put its files back",
+    ),
+    (
         &["DbConnectError"],
         "pgBackRest logs in to PostgreSQL as the superuser over the Unix socket, so keep a `local` rule for that in postgresql.pg_hba",
     ),

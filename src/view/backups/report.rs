@@ -316,6 +316,8 @@ pub enum BackupRequest {
     Look(Freshness, oneshot::Sender<()>),
     /// Make a backup at once. `None` means the kind that is due.
     Make(Option<Kind>, oneshot::Sender<RequestOutcome>),
+    /// Create the stanza anew in each repository that has lost it, and make a full backup.
+    NewRepository(oneshot::Sender<RequestOutcome>),
     /// Restore the whole cluster to an earlier moment.
     Restore(RestoreSpec, oneshot::Sender<RequestOutcome>),
     /// Exempt the backup with this label from expiry, or with `false` let it expire again.

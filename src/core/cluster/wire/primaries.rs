@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
-use super::stanza::timeline;
+use super::stanza::{timeline, token, token_value};
 use crate::cluster::{Addresses, Primaries, Waypoint};
 use crate::types::{Lsn, MemberName, Revision, Timeline};
 
@@ -22,6 +22,9 @@ pub fn parse_primaries(text: &str, revision: Revision) -> Primaries {
     Primaries {
         revision: Some(revision),
         stanza: super::stanza::parse_identity(&data["stanza"]),
+        repositories: (data["repositories"].as_array().into_iter().flatten())
+            .filter_map(token)
+            .collect(),
         fork: super::fork::parse(&data["fork"]),
         restored: (data["restored"]["system_id"].as_str())
             .and_then(|id| id.parse().ok())
@@ -73,6 +76,9 @@ pub fn primaries_text(primaries: &Primaries) -> String {
     }
     if let Some(identity) = &primaries.stanza {
         data["stanza"] = super::stanza::identity_value(identity);
+    }
+    if !primaries.repositories.is_empty() {
+        data["repositories"] = primaries.repositories.iter().map(token_value).collect();
     }
     data.to_string()
 }

@@ -395,13 +395,23 @@ fn a_repository_that_hangs_does_not_block_the_loop() {
     ] {
         node.environment.insert(name.to_owned(), value.to_owned());
     }
-    let tracer = ["strace", "-DD", "-f", "--seccomp-bpf", "-P", path];
+    let stanza = format!("{path}/archive/demo");
+    let tracer = [
+        "strace",
+        "-DD",
+        "-f",
+        "--seccomp-bpf",
+        "-P",
+        path,
+        "-P",
+        &stanza,
+    ];
     let hang = ["--trace=statx", "--inject=statx:delay_enter=90s"];
     let program = [&tracer[..], &hang, &[env!("CARGO_BIN_EXE_howdah")]].concat();
     node.program = Some(program.into_iter().map(PathBuf::from).collect());
     node.start();
     // The tracer logs each call as it begins.
-    node.await_log(&format!("statx(AT_FDCWD, \"{path}\""));
+    node.await_log(&format!("statx(AT_FDCWD, \"{path}"));
     wait_until("the member leads", TIMEOUT, || node.is_primary());
     node.kill();
 }

@@ -8,9 +8,8 @@ use futures_util::future::join_all;
 use howdah_core::cluster::Member;
 use howdah_peers::Members;
 use howdah_view::backups::document::Backups;
-use howdah_view::backups::sharing;
 use howdah_view::production::findings::{self, Finding};
-use howdah_view::production::{Facts, hazards};
+use howdah_view::production::{Facts, hazards, sharing};
 use hyper::Method;
 use serde_json::{Value, json};
 

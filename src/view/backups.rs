@@ -9,5 +9,4 @@ pub mod remedies;
 pub mod replica;
 pub mod report;
 pub mod restore_spec;
-pub mod sharing;
 pub mod timelines;

@@ -5,6 +5,7 @@
 pub mod clients;
 pub mod findings;
 pub mod hazards;
+pub mod sharing;
 
 use std::collections::BTreeMap;
 

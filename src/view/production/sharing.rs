@@ -1,8 +1,8 @@
 //! Judges whether a member sees the leader's repositories. One that does not cannot archive once it leads, and restores nothing or an old state.
 
-use super::document::{Backup, Backups};
-use super::inventory;
-use crate::production::Finding;
+use super::Finding;
+use crate::backups::document::{Backup, Backups};
+use crate::backups::inventory;
 
 /// How many milliseconds after its end a backup is listed at the latest. pgBackRest first waits up to a minute for its WAL.
 const LISTED_WITHIN_MS: i64 = 120_000;

@@ -10,6 +10,7 @@ mod rehearsal;
 pub mod slots;
 mod sorting;
 pub mod standby;
+pub mod subscriptions;
 pub(crate) mod user_files;
 
 use std::fs;
@@ -37,7 +38,7 @@ use crate::process::output::in_message;
 use crate::process::{self, Process};
 use crate::sql::{Session, SqlError, Target};
 use crate::upkeep::collations::StaleObjects;
-use crate::upkeep::subscriptions;
+use crate::upkeep::subscriptions::{NO_WORKERS, exist as have_subscriptions};
 use sorting::CollationReindex;
 
 /// The configuration files of the new and the old server during the upgrade. Like the access file [`HBA_FILE`], they are in the working directory.
@@ -312,8 +313,8 @@ impl Preparation {
         };
         added.iter().for_each(|(name, value)| new.set(name, value));
         // Keep subscriptions from running. From 17 on, `pg_upgrade` does that itself.
-        if subscriptions::exist(session.version().await?)
-            && let Some((name, value)) = subscriptions::NO_WORKERS.split_once('=')
+        if have_subscriptions(session.version().await?)
+            && let Some((name, value)) = NO_WORKERS.split_once('=')
         {
             old.set(name, value);
             new.set(name, value);
@@ -459,6 +460,26 @@ impl Prepared {
                 &[&slot.creation(false)],
             )
             .await?;
+        }
+        Ok(())
+    }
+
+    /// Gives the subscriptions in the linked directory what `pg_upgrade` has dropped. That too touches no table.
+    pub async fn resume_subscriptions(
+        &self,
+        settings: &Settings,
+        subscriptions: &[subscriptions::Subscription],
+        archives: bool,
+    ) -> Result<(), UpgradeError> {
+        let (new, work) = (self.staged(settings), work_dir(&settings.data_dir));
+        for together in subscriptions.chunk_by(|a, b| a.database == b.database) {
+            let Some(first) = together.first() else {
+                continue;
+            };
+            let statements = together.iter().flat_map(|it| it.statements());
+            // One transaction is flushed once, however many tables there are.
+            let statements = statements.collect::<Vec<_>>().join(";\n");
+            sorting::execute(&new, &work, archives, &first.database, &[&statements]).await?;
         }
         Ok(())
     }

@@ -421,7 +421,7 @@ fn the_archive_goes_on_after_a_failed_upgrade() {
 
 /// The images for PostgreSQL 15 and 17 have different versions of ICU.
 #[test]
-fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
+fn what_sorts_otherwise_is_rebuilt() {
     let lab = Lab::new("upgrade-sorting");
     let mount = format!("{}:{VOLUME}", lab.volume("data"));
     let run = |image: &str| {
@@ -455,19 +455,12 @@ fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
     old.container
         .exec(&["psql", "-XAtqU", "postgres", "-d", "astray", "-c", astray])
         .unwrap();
-    // This subscription's publisher does not exist.
-    sql(
-        &old,
-        "create subscription sold connection 'host=/nowhere' publication sold with (connect = false)",
-    );
-    sql(&old, "update pg_subscription set subenabled = true");
     old.container.stop();
     docker(&["rm", &old.container.full]);
     let node = run(&image_with_older(17));
     let checked = upgrade(&node, &["17", "--check"]).unwrap();
     assert!(
-        checked.contains("sold in postgres")
-            && checked.contains("until these are rebuilt")
+        checked.contains("until these are rebuilt")
             && checked.contains("public.names_pkey in astray"),
         "{checked}"
     );
@@ -489,6 +482,101 @@ fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
         node.container.exec(&backup).is_ok()
     });
     goes_back(&node);
+}
+
+/// Before 17, `pg_upgrade` drops the tables and the position of a subscription.
+#[test]
+fn a_subscriber_goes_on_where_it_was_and_so_do_its_standbys() {
+    let cluster = ready(
+        "upgrade-subscriber",
+        Store::Raft,
+        &["PATRONI_SYNCHRONOUS_MODE=quorum"],
+    );
+    let (options, command) = (
+        ["-e", "POSTGRES_PASSWORD=super"],
+        ["postgres", "-c", "wal_level=logical"],
+    );
+    let publisher = Node {
+        container: cluster
+            .lab
+            .run("publisher", &image_of_major(15), &options, &command),
+        password: "super".to_owned(),
+    };
+    publisher.await_primary();
+    await_quorum(&cluster.nodes);
+    let leader = cluster.primary();
+    let sell = || {
+        sql(
+            &publisher,
+            "insert into sales select generate_series(1, 10)",
+        )
+    };
+    let await_rows = |node: &Node, rows: &str| {
+        wait_until(&format!("{rows} rows arrive"), TIMEOUT, || {
+            sql(node, "select count(*) from sales") == rows
+        });
+    };
+    let subscribe = |name: &str, options: &str| {
+        let source = "connection 'host=publisher user=postgres password=super' publication sold";
+        sql(
+            leader,
+            &format!("create subscription {name} {source} with ({options})"),
+        );
+    };
+    sql(
+        &publisher,
+        "create table sales (v int); create publication sold for table sales",
+    );
+    sell();
+
+    // The rows break this constraint, so the copy cannot end.
+    sql(
+        leader,
+        "create table sales (v int constraint never check (v < 0))",
+    );
+    subscribe(r#""so\ld'""#, "slot_name = sold");
+    subscribe("idle", "connect = false");
+    let state = "select srsubstate from pg_subscription_rel";
+    wait_until("the copy begins", TIMEOUT, || sql(leader, state) == "d");
+    let refused = upgrade(leader, &["17", "--check"]).unwrap_err();
+    assert!(refused.contains(r"so\ld' in postgres"), "{refused}");
+    sql(leader, "alter table sales drop constraint never");
+    wait_until("the copy ends", TIMEOUT, || sql(leader, state) == "r");
+
+    // The publisher has a slot that is behind the subscriber, as after its crash. Only the position keeps rows from coming twice.
+    sql(
+        &publisher,
+        "select pg_copy_logical_replication_slot('sold', 'behind')",
+    );
+    sell();
+    await_rows(leader, "20");
+    let alter = |change: &str| sql(leader, &format!(r#"alter subscription "so\ld'" {change}"#));
+    alter("connection 'host=publisher user=postgres password=wrong'");
+    alter("set (slot_name = behind)");
+    sell();
+    let said = upgrade(leader, &["17"]).unwrap();
+    assert!(said.contains("runs PostgreSQL 17"), "{said}");
+    cluster.await_healthy();
+    await_quorum(&cluster.nodes);
+    leader.container.kill();
+    let next = cluster.await_new_primary(leader);
+    assert!(next.container.logs().contains("upgraded in place"));
+    sql(
+        next,
+        r#"alter subscription "so\ld'" connection 'host=publisher user=postgres password=super'"#,
+    );
+    sql(&publisher, "insert into sales values (0)");
+    wait_until("the last row arrives", TIMEOUT, || {
+        sql(next, "select min(v) from sales") == "0"
+    });
+    assert_eq!(sql(next, "select count(*) from sales"), "31");
+    assert_eq!(
+        sql(
+            next,
+            "select count(*) from pg_subscription where subenabled"
+        ),
+        "1"
+    );
 }
 
 /// A subscriber and a standby cluster that follows the archive depend on a cluster that is upgraded.

@@ -11,7 +11,7 @@ use howdah_postgres::files::write;
 use howdah_postgres::server::stop::Mode;
 use howdah_postgres::sql::Target;
 use howdah_postgres::upgrade::standby::{self, Manifest, Origin};
-use howdah_postgres::upgrade::{Prepared, marks, slots};
+use howdah_postgres::upgrade::{Prepared, marks, slots, subscriptions};
 use howdah_postgres::wal::archive;
 use howdah_postgres::{control, operations};
 use howdah_support::{causes, clock};
@@ -46,6 +46,7 @@ impl JobContext {
         let origin = Origin::of(settings, self.version, &before);
         // Archive all WAL first, because this directory is not used again unless the upgrade fails.
         let archives = self.archive_everything().await?;
+        let subscriptions = subscriptions::of_stopped(settings, self.version).await?;
         let finish = async {
             let staged = prepared.staged(settings);
             if self.has_other_members()
@@ -62,6 +63,10 @@ impl JobContext {
                 .create_slots(settings, &slots, archives)
                 .await
                 .context("recreate the logical slots")?;
+            prepared
+                .resume_subscriptions(settings, &subscriptions, archives)
+                .await
+                .context("carry the subscriptions over")?;
             // Without the lease, another leader continues with the old data, so this member must keep it too.
             if self.clearance.has_lost_lease() {
                 bail!("the leader key is not ours any more; the data is unchanged");

@@ -118,25 +118,42 @@ pub(super) async fn execute(
     database: &str,
     statements: &[&String],
 ) -> Result<(), UpgradeError> {
+    execute_with(CONFIG_FILE, new, work, archives, database, statements).await
+}
+
+/// Like [`execute`], on either data directory. `config_file` is the name of that server's file in `work`.
+pub(super) async fn execute_with(
+    config_file: &str,
+    settings: &Settings,
+    work: &Path,
+    archives: bool,
+    database: &str,
+    statements: &[&String],
+) -> Result<(), UpgradeError> {
     let path = work.join(STATEMENTS_FILE);
     // With `-j`, a semicolon followed by an empty line ends a statement.
     let text: String = statements.iter().map(|it| format!("{it};\n\n")).collect();
     fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
     let statements = fs::File::open(&path).map_err(FileError::wrap("read", &path))?;
-    let mut command = new.tool("postgres");
-    command.args(["--single", "-j", "-D"]).arg(&new.data_dir);
-    let configuration = format!("config_file={}", work.join(CONFIG_FILE).display());
+    let mut command = settings.tool("postgres");
+    command
+        .args(["--single", "-j", "-D"])
+        .arg(&settings.data_dir);
+    let configuration = format!("config_file={}", work.join(config_file).display());
     let archive_mode = if archives { "on" } else { "off" };
     for option in [
         configuration.as_str(),
         "search_path=pg_catalog",
         "lc_messages=C",
+        // `ALTER SYSTEM` may have set these, and no standby can connect.
+        "synchronous_commit=local",
+        "default_transaction_read_only=off",
         &format!("archive_mode={archive_mode}"),
     ] {
         command.arg("-c").arg(option);
     }
     // Standbys that are upgraded in place need all WAL since `pg_upgrade`.
-    if crate::directory::major_version(&new.data_dir).is_some_and(|it| it.at_least(13)) {
+    if crate::directory::major_version(&settings.data_dir).is_some_and(|it| it.at_least(13)) {
         command.args(["-c", "wal_keep_size=1TB"]);
     }
     command.arg(database).current_dir(work).stdin(statements);

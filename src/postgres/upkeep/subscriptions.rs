@@ -27,14 +27,6 @@ pub(crate) const ENABLED_SQL: &str =
     "SELECT s.subname::text, d.datname::text FROM pg_catalog.pg_subscription AS s JOIN pg_catalog.pg_database AS d ON d.oid = s.subdbid
     WHERE s.subenabled ORDER BY 2, 1";
 
-/// Names the subscriptions that are enabled, with their databases.
-pub async fn enabled(session: &Session, version: PgVersion) -> Result<Vec<String>, SqlError> {
-    match exist(version) {
-        true => Ok(names(&session.query(ENABLED_SQL, &[]).await?)),
-        false => Ok(Vec::new()),
-    }
-}
-
 fn names(rows: &[Row]) -> Vec<String> {
     rows.iter()
         .map(|row| format!("{} in {}", row.get::<_, String>(0), row.get::<_, String>(1)))

@@ -10,9 +10,8 @@ use howdah_peers::Members;
 use howdah_postgres::files::params::Parameters;
 use howdah_postgres::server::majors;
 use howdah_postgres::sql::Target;
-use howdah_postgres::upgrade::Preparation;
+use howdah_postgres::upgrade::{Preparation, subscriptions};
 use howdah_postgres::upkeep::collations::{self, StaleObjects};
-use howdah_postgres::upkeep::subscriptions;
 use howdah_postgres::wal::spool::Spool;
 use howdah_postgres::{Settings, directory};
 use howdah_support::threads::spawn_blocking_with;
@@ -225,17 +224,11 @@ async fn check_server(
             slots.join(", ")
         )));
     }
-    // From PostgreSQL 17 on, an upgrade keeps subscriptions as they are.
-    if !version.at_least(17) {
-        let subscriptions = subscriptions::enabled(&session, version).await?;
-        if !subscriptions.is_empty() {
-            findings.push(note(format!(
-                "these subscriptions will be disabled, and go on after ALTER SUBSCRIPTION … ENABLE and ALTER SUBSCRIPTION … REFRESH PUBLICATION WITH \
-                 (copy_data = false): {}",
-                subscriptions.join(", ")
-            )));
-        }
-    }
+    findings.extend(
+        subscriptions::obstacle(settings, version)
+            .await?
+            .map(blocks),
+    );
     let inventory = spawn_blocking_with(&Spool::of(&settings.data_dir), Spool::inventory).await?;
     if let Some(first) = inventory.refused.keys().next() {
         findings.push(note(format!(

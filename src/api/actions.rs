@@ -336,7 +336,7 @@ async fn await_leader(
     candidate: Option<MemberName>,
     site: Option<&str>,
 ) -> Response<Body> {
-    let loop_wait = api.view().settings.loop_wait;
+    let (loop_wait, asked_at) = (api.view().settings.loop_wait, clock::now());
     let time_limit = 2 * loop_wait.max(Duration::from_secs(10));
     let is_led_by_old =
         |cluster: &Cluster| cluster.leader.as_ref().map(|leader| &leader.name) == old.as_ref();
@@ -362,7 +362,10 @@ async fn await_leader(
                 return api.text(200, &text);
             }
             if cluster.failover.is_none() && is_led_by_old(&cluster) {
-                return api.text(503, &format!("{} failed", action.title()));
+                let refusal = api.view().refusal_for_slots.clone();
+                let reason = refusal.filter(|(at, _)| *at > asked_at);
+                let reason = reason.map_or_else(String::new, |(_, text)| format!(": {text}"));
+                return api.text(503, &format!("{} failed{reason}", action.title()));
             }
         }
     };

@@ -62,6 +62,8 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
         watchdog_failed: view.watchdog_failed,
         cannot_serve: view.cannot_serve.as_deref().map(Value::from),
         lacking_slots: view.lacking_slots.map(Value::from),
+        logical_slots: (view.lacking_slots.is_some() || !view.logical_slots.is_empty())
+            .then(|| view.logical_slots.clone().into()),
         lacks_locale: view.locales().map(|it| it.is_err().into()),
         missorted: view.is_missorted().map(Value::from),
         last_failure: view.last_failure.as_ref().map(wire::failure_value),

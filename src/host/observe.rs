@@ -116,6 +116,7 @@ impl Host {
             standby_names: self.instance.plan().standby_names.clone(),
             replication: self.instance.sample.as_ref().map(replication_of),
             missing_slots: self.slots.missing().to_vec(),
+            logical_slots: self.usable_logical_slots(agent),
             lacking_slots: self.slots.lacking(),
             lacks_locale: self.view.borrow().locales().map(|it| it.is_err()),
             is_missorted: self.view.borrow().is_missorted(),

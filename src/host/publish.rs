@@ -189,6 +189,9 @@ impl Host {
         }
         next.rebuilds_indexes = agent.memory.rebuilds_indexes();
         next.lacking_slots = self.slots.lacking();
+        next.logical_slots.clone_from(&local.logical_slots);
+        next.refusal_for_slots =
+            (agent.memory.refusal_for_slots()).map(|(at, why)| (*at, why.to_string()));
         next.explanation = howdah_core::ha::explain::own(obs, why);
         next.explanation.sentence =
             howdah_support::causes::without_output(&next.explanation.sentence);

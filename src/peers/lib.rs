@@ -695,6 +695,8 @@ pub fn parse_status(text: &str) -> Option<PeerAnswer> {
         unreplayed: position("received_location").ahead_of(position("replayed_location")),
         lacking_slots: (document.get("lacking_slots").and_then(Value::as_u64))
             .and_then(|it| it.try_into().ok()),
+        logical_slots: (document.get("logical_slots"))
+            .and_then(|it| serde_json::from_value(it.clone()).ok()),
         lacks_locale: document.get("lacks_locale").and_then(Value::as_bool),
         is_missorted: document.get("missorted").and_then(Value::as_bool),
         timeline: document

@@ -57,6 +57,8 @@ pub struct Status {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lacking_slots: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub logical_slots: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub lacks_locale: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missorted: Option<Value>,

@@ -167,6 +167,10 @@ pub struct NodeView {
     pub defined_parameters: Arc<BTreeSet<String>>,
     /// See [`howdah_core::ha::observation::Local::lacking_slots`].
     pub lacking_slots: Option<usize>,
+    /// See [`howdah_core::ha::observation::Local::logical_slots`].
+    pub logical_slots: Vec<String>,
+    /// When this leader last refused a switchover for the sake of logical slots, and what it said.
+    pub refusal_for_slots: Option<(Moment, String)>,
     /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
     pub fails_clients: bool,
     /// This leader is missorted, and keeps the key to rebuild the indexes.
@@ -350,6 +354,8 @@ impl NodeView {
             cannot_serve: None,
             defined_parameters: Arc::default(),
             lacking_slots: None,
+            logical_slots: Vec::new(),
+            refusal_for_slots: None,
             fails_clients: false,
             rebuilds_indexes: false,
             is_private: false,

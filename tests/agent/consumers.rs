@@ -1,7 +1,11 @@
 //! A consumer of a logical slot gets every change or an error, and its slot costs the cluster no standby.
 
+use crate::backups::{at, repository};
 use crate::cluster::{Cluster, Node, TIMEOUT, short_lease, wait_until};
-use crate::restore::ctl;
+use crate::copies::archive_everything;
+use crate::lost::lose;
+use crate::restore::{ctl, restore_in_place};
+use crate::slots::await_turns;
 
 const PEEK: &str = "SELECT count(*) FROM pg_logical_slot_peek_changes('events', NULL, NULL)";
 
@@ -69,6 +73,122 @@ fn an_invalidated_slot_gives_errors_on_every_leader_until_it_is_created_again() 
     wait_until("a slot that was dropped is created", TIMEOUT, || {
         new.sql(PEEK).is_ok()
     });
+}
+
+#[test]
+fn a_restore_loses_the_listed_slots_until_they_are_created_again() {
+    let dir = repository();
+    let settings =
+        "{ttl: 20, loop_wait: 1, retry_timeout: 2, postgresql: {parameters: {wal_level: logical}}}";
+    let variables = [
+        at(dir.path()),
+        ("PATRONI_BOOTSTRAP_DCS", settings),
+        ("PATRONI_BACKUP_RESTORE_IF_LOST", "on"),
+    ];
+    let mut cluster = Cluster::start_with(1, &variables);
+    let list = |cluster: &Cluster, name: &str| {
+        let entry = r#"{"type": "logical", "database": "postgres", "plugin": "test_decoding"}"#;
+        cluster.configure(&format!(r#"{{"slots": {{"{name}": {entry}}}}}"#));
+        wait_until("a slot that is new to the list is created", TIMEOUT, || {
+            slot(&cluster.nodes[0], name, "confirmed_flush_lsn IS NOT NULL") == "t"
+        });
+    };
+    let is_lost_until_created = |cluster: &Cluster, new: &str| {
+        let node = &cluster.nodes[0];
+        list(cluster, new);
+        assert!(node.sql(PEEK).is_err(), "the slot was created again");
+        await_alert(node);
+        node.query("SELECT pg_create_logical_replication_slot('events', 'test_decoding')");
+        await_turns(node);
+        node.query("SELECT pg_drop_replication_slot('events')");
+        wait_until("a slot that was dropped is created", TIMEOUT, || {
+            node.sql(PEEK).is_ok()
+        });
+    };
+    list(&cluster, "events");
+    let node = &cluster.nodes[0];
+    node.await_backups(&["full"]);
+    node.query("SELECT pg_create_restore_point('here')");
+    restore_in_place(node, &["--to-name", "here"]).unwrap();
+    is_lost_until_created(&cluster, "second");
+
+    ctl(node, &["backup", "now"]).unwrap();
+    archive_everything(node);
+    lose(&mut cluster);
+    cluster.nodes[0].start();
+    wait_until("the cluster is back", TIMEOUT * 4, || {
+        cluster.primary().is_some()
+    });
+    // The next agent must know of the loss, whatever this one has published.
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    is_lost_until_created(&cluster, "third");
+}
+
+#[test]
+fn a_switchover_waits_for_the_copy_of_a_new_slot_or_names_it() {
+    let settings = "{ttl: 30, loop_wait: 2, retry_timeout: 5, synchronous_mode: quorum, postgresql: {parameters: {wal_level: logical}}}";
+    let cluster = Cluster::start_with(2, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    let leader = cluster.await_primary();
+    let (old, new) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
+    wait_until("the standby confirms commits", TIMEOUT, || {
+        new.about()["quorum_standby"] == true
+    });
+    old.query("CREATE TABLE event ()");
+    old.query("SELECT pg_create_logical_replication_slot('events', 'test_decoding')");
+    old.query("INSERT INTO event DEFAULT VALUES");
+    cluster.switchover(1 - leader);
+    assert_eq!(cluster.await_other(leader, TIMEOUT), 1 - leader);
+    assert_eq!(
+        new.query(&format!("{PEEK} WHERE data LIKE '%INSERT%'")),
+        "1"
+    );
+
+    // No standby restarts for a copy in a pause.
+    wait_until("the former leader has its copy", TIMEOUT, || {
+        let about = old.about();
+        old.streams() && about["lacking_slots"] == 0 && about["quorum_standby"] == true
+    });
+    cluster.configure(r#"{"pause": true}"#);
+    wait_until("the standby is paused", TIMEOUT, || {
+        old.about()["pause"] == true
+    });
+    new.query("SELECT pg_create_logical_replication_slot('search', 'test_decoding')");
+    let request = ["switchover", "--force", "--candidate", &old.name];
+    let (Ok(said) | Err(said)) = ctl(new, &request);
+    assert!(
+        said.contains("no copy of the logical slot search"),
+        "{said}"
+    );
+    assert!(new.is_primary());
+}
+
+#[test]
+fn a_slot_that_a_consumer_makes_on_a_standby_stays_where_the_cluster_keeps_users_slots() {
+    let settings = "{ttl: 20, loop_wait: 1, retry_timeout: 2, keep_user_slots: true, slots: {listed: {type: physical}}}";
+    let mut cluster = Cluster::start_with(3, &[("PATRONI_BOOTSTRAP_DCS", settings)]);
+    let at = cluster.others(cluster.await_primary())[0];
+    let await_slots = |node: &Node, names: &str| {
+        let all = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name !~ '^n[0-9]$'";
+        wait_until(&format!("the standby has {names:?}"), TIMEOUT, || {
+            node.sql(all).is_ok_and(|it| it == names)
+        });
+    };
+    let node = &cluster.nodes[at];
+    await_slots(node, "listed");
+    node.query("SELECT pg_create_physical_replication_slot('archiver', true)");
+    await_turns(node);
+    await_slots(node, "archiver listed");
+
+    // The agent has not seen the second slot, and does not see the other one leave the list.
+    node.query("SELECT pg_create_physical_replication_slot('just_made', true)");
+    cluster.nodes[at].kill();
+    cluster.configure(r#"{"slots": null}"#);
+    cluster.nodes[at].start();
+    await_slots(&cluster.nodes[at], "archiver just_made");
+
+    cluster.configure(r#"{"keep_user_slots": false}"#);
+    await_slots(&cluster.nodes[at], "");
 }
 
 #[test]

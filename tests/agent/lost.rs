@@ -14,7 +14,7 @@ use crate::etcd::Etcd;
 use crate::stanzas::{WORDS, await_writes, restored, write};
 
 /// Kills the members, and empties their volumes.
-fn lose(cluster: &mut Cluster) {
+pub(crate) fn lose(cluster: &mut Cluster) {
     for node in &cluster.nodes {
         node.signal_all(rustix::process::Signal::STOP);
     }

@@ -83,6 +83,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         replay_paused: pg.replay_paused,
         standby_names: None,
         missing_slots: Vec::new(),
+        logical_slots: Vec::new(),
         lacking_slots: None,
         lacks_locale: None,
         is_missorted: None,

@@ -468,6 +468,8 @@ pub struct Local {
     pub replication: Option<Replication>,
     /// The leader's logical slots that this standby should have but lacks.
     pub missing_slots: Vec<String>,
+    /// The usable logical slots of a running server. Of a primary's, only those that the standbys are to copy.
+    pub logical_slots: Vec<String>,
     /// How many permanent logical slots would be lost if this member led, or `None` if the cluster has none. This is known without a leader too.
     pub lacking_slots: Option<usize>,
     /// Whether this system lacks the locale of a database, if that is known.
@@ -825,6 +827,8 @@ pub struct PeerAnswer {
     pub unreplayed: u64,
     /// The peer's [`Local::lacking_slots`], if it reports them.
     pub lacking_slots: Option<usize>,
+    /// The peer's [`Local::logical_slots`], if it reports them.
+    pub logical_slots: Option<Vec<String>>,
     /// The peer's [`Local::lacks_locale`].
     pub lacks_locale: Option<bool>,
     /// The peer's [`Local::is_missorted`].

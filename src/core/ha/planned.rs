@@ -2,6 +2,7 @@
 
 pub(super) mod memory;
 pub(super) mod shutdown;
+mod slot_copies;
 pub(super) mod switchover;
 
 use crate::cluster::Cluster;
@@ -14,6 +15,10 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     if has_leader && cluster.failover.is_none() {
         planned.switchover.connection_awaited = None;
         planned.switchover.replay_awaited = None;
+        planned.switchover.copies_awaited = None;
+    }
+    if !turn.leads {
+        planned.switchover.refused_for_copies = None;
     }
     if !turn.leads || obs.postgres.follows != Some(Upstream::Nobody) {
         planned.switchover.disconnected_since = None;

@@ -1,5 +1,6 @@
 //! The reasons for the core's decisions. `wording` puts them into words.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::leader_failure::LeaderFailure;
@@ -727,6 +728,17 @@ pub enum Why {
     AwaitingReplay {
         candidate: MemberName,
         bytes: u64,
+    },
+    /// A switchover waits, because its candidate has no copy of these logical slots.
+    AwaitingCopies {
+        candidate: MemberName,
+        slots: BTreeSet<String>,
+    },
+    /// That wait was in vain, so the request is removed. One that comes after `repeat_in` goes on without the slots.
+    CopiesLacking {
+        candidate: MemberName,
+        slots: BTreeSet<String>,
+        repeat_in: Duration,
     },
     /// No candidate is up to date yet.
     NobodyCaughtUp {

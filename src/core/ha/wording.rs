@@ -1,6 +1,7 @@
 //! The wording of each reason. The log lines keep the phrases that people search for in Patroni's logs.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::types::{MemberName, Moment};
@@ -21,6 +22,13 @@ pub(super) struct Wording {
     pub(super) waits_for: Option<Cow<'static, str>>,
     /// The latest time at which the wait ends.
     pub(super) until: Option<Moment>,
+}
+
+/// Such as `slot cdc` or `slots cdc, search`.
+fn named_slots(slots: &BTreeSet<String>) -> String {
+    let names: Vec<&str> = slots.iter().map(String::as_str).collect();
+    let plural = if names.len() == 1 { "" } else { "s" };
+    format!("slot{plural} {}", names.join(", "))
 }
 
 fn says(line: impl Into<Cow<'static, str>>) -> Wording {
@@ -733,6 +741,16 @@ impl Why {
                 says(format!("the switchover waits for {candidate} to catch up; still the leader"))
                     .waits_for(format!("{candidate} to replay {} MB of WAL, for as long as it gains", bytes >> 20))
             }
+            Why::AwaitingCopies { candidate, slots } => {
+                says(format!("the switchover waits for {candidate} to copy the logical {}; still the leader", named_slots(slots)))
+                    .waits_for(format!("{candidate} to restart with the copies, for some seconds"))
+            }
+            Why::CopiesLacking { candidate, slots, repeat_in } => says(format!(
+                "{candidate} has no copy of the logical {}, so the switchover is refused: a consumer would lose its position. Resume a paused cluster, \
+                 see the log of {candidate}, and try again. A switchover that is repeated {} s from now, or up to ten minutes later, goes on without the copy",
+                named_slots(slots),
+                repeat_in.as_millis().div_ceil(1000)
+            )),
             Why::AwaitingPreferred { peer, at } => says(format!(
                 "waiting for {peer}, which is the best candidate, to receive everything up to {at}"
             ))

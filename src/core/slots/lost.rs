@@ -2,6 +2,7 @@
 //!
 //! A slot that is created again begins at the present, and its consumer cannot tell. So the cluster creates a permanent slot only if it has never had
 //! it, or if a user has dropped it on the primary. The leader publishes any other unusable slot at [`POSITION`], which tells the next leader too.
+//! No backup has a slot, so a restore loses all that are listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

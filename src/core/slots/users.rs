@@ -3,6 +3,8 @@
 //!
 //! The primary is the authority on these slots. One that is missing there was dropped by its user, or did not survive a failover. It is never
 //! recreated, because its consumer would miss changes without noticing.
+//!
+//! A slot that a consumer makes on a standby stays on that server only.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +37,21 @@ impl OwnSlots {
     pub fn has(&self, name: &str) -> bool {
         self.0.contains(name)
     }
+}
+
+/// The names of a standby's slots that no consumer has made there. `before` is the last result, and `wanted` has the slots that the cluster wants.
+///
+/// A server that has just become a standby has no such result, and all its slots are a former primary's. The list names these rather than the
+/// consumers' slots, so that a slot is safe from the moment of its creation, even if no agent runs then.
+#[must_use]
+pub fn not_of_consumers<'a>(
+    before: Option<&BTreeSet<String>>,
+    wanted: impl IntoIterator<Item = &'a String>,
+    present: &'a [PresentSlot],
+) -> BTreeSet<String> {
+    let present = present.iter().map(|slot| &slot.name);
+    let known = present.filter(|name| before.is_none_or(|it| it.contains(*name)));
+    known.chain(wanted).cloned().collect()
 }
 
 /// The users' slots that should become permanent, which are the logical ones. Ignored slots are left out, and so are the short-lived slots with
@@ -96,6 +113,14 @@ mod tests {
         own.note([&"cdc".to_owned()], &present);
         own.leave("cdc");
         assert!(!own.has("cdc"));
+    }
+
+    #[test]
+    fn a_standbys_slot_is_a_consumers_only_if_it_came_later_and_unwanted() {
+        let first = not_of_consumers(None, [&"copy".to_owned()], &[logical("of_primary")]);
+        assert_eq!(Vec::from_iter(&first), ["copy", "of_primary"]);
+        let later = not_of_consumers(Some(&first), [], &["copy", "of_consumer"].map(logical));
+        assert_eq!(Vec::from_iter(&later), ["copy"]);
     }
 
     #[test]

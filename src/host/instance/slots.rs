@@ -3,6 +3,7 @@
 
 mod consumers;
 mod lost;
+mod records;
 mod unarchived;
 mod users;
 
@@ -11,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use howdah_config::dynamic::{ClusterType, SlotKind};
+use howdah_config::dynamic::{ClusterType, Dynamic, SlotKind};
 use howdah_core::cluster::{self, Cluster};
 use howdah_core::ha::decision::Job;
 use howdah_core::ha::observation::{JobView, Observation, Position, Upstream};
@@ -25,6 +26,7 @@ use howdah_postgres::inspection::observe::Slot;
 use howdah_postgres::sql::{Session, SqlError, Target};
 use howdah_postgres::wal::logical::{self, Readiness, SlotCheck};
 use howdah_postgres::wal::older_wal;
+use howdah_postgres::wal::slots::records::Record;
 use howdah_postgres::wal::slots::{carry_out, clear_xmin};
 use howdah_support::clock;
 use howdah_view::node::PgTimestamp;
@@ -33,12 +35,15 @@ use tokio_postgres::error::SqlState;
 
 use super::plan::address_of;
 use crate::host::blocking_worker::BlockingWorker;
-use crate::host::{Agent, Host};
+use crate::host::{Agent, FILE_IO_TIMEOUT, Host};
+use records::{Disk, KeptRecord};
 
 /// The time limit for one turn's statements that change physical slots or drop slots.
 const STATEMENTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for logical slots. Creating one waits for running transactions, and advancing one decodes WAL.
 const LOGICAL_SLOTS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a standby that lacks a copy looks for the leader's slots while a switchover is requested.
+const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The slot tasks that run beside the loop, and their results.
 #[derive(Default)]
@@ -74,6 +79,9 @@ pub(in crate::host) struct Slots {
     held: slots::lost::Held,
     /// This member is creating the cluster, so the slots that the store has positions for were an earlier cluster's.
     is_new_cluster: bool,
+    /// The data directory's two lists. Each is `None` until it has been read.
+    lost_in_restore: Option<KeptRecord>,
+    not_of_consumers: Option<KeptRecord>,
 }
 
 /// What the task for logical slots has found out.
@@ -142,7 +150,28 @@ impl Slots {
             self.broken.clear();
             self.session = None;
             self.fetched = true;
+            (self.lost_in_restore, self.not_of_consumers) = (None, None);
         }
+    }
+
+    /// Reads the data directory's lists once for each server. Returns the problems for the log.
+    async fn load_records(&mut self, disk: &Disk<'_>) -> Vec<String> {
+        let lost = KeptRecord::load(&mut self.lost_in_restore, Record::LostInRestore, disk).await;
+        let own = KeptRecord::load(&mut self.not_of_consumers, Record::NotOfConsumers, disk).await;
+        lost.into_iter().chain(own).collect()
+    }
+
+    /// Writes the lists that have changed. Returns the problems for the log.
+    async fn save_records(&mut self, disk: &Disk<'_>) -> Vec<String> {
+        let mut problems = Vec::new();
+        for kept in self
+            .lost_in_restore
+            .iter_mut()
+            .chain(&mut self.not_of_consumers)
+        {
+            problems.extend(kept.save(disk).await);
+        }
+        problems
     }
 
     /// Logs each problem once, and again if it returns after having gone away.
@@ -176,23 +205,56 @@ impl Slots {
     }
 }
 
+/// The permanent logical slots of a configuration; none in a standby cluster.
+pub(in crate::host) fn permanent_logical(dynamic: &Dynamic) -> BTreeMap<String, LogicalSlot> {
+    if dynamic.standby_cluster.is_some() {
+        return BTreeMap::new();
+    }
+    let logical = |kind: &SlotKind| match kind {
+        SlotKind::Physical => None,
+        SlotKind::Logical { database, plugin } => Some(LogicalSlot {
+            database: database.clone(),
+            plugin: plugin.clone(),
+        }),
+    };
+    let slots = dynamic.slots.iter();
+    slots
+        .filter_map(|(name, slot)| Some((name.clone(), logical(&slot.kind)?)))
+        .collect()
+}
+
 impl Host {
-    /// The permanent logical slots of the configuration; none in a standby cluster.
+    /// The permanent logical slots of the configuration in force.
     pub(in crate::host) fn logical_slots(&self) -> BTreeMap<String, LogicalSlot> {
-        if self.dynamic.standby_cluster.is_some() {
-            return BTreeMap::new();
-        }
-        let logical = |kind: &SlotKind| match kind {
-            SlotKind::Physical => None,
-            SlotKind::Logical { database, plugin } => Some(LogicalSlot {
-                database: database.clone(),
-                plugin: plugin.clone(),
-            }),
+        permanent_logical(&self.dynamic)
+    }
+
+    /// See [`howdah_core::ha::observation::Local::logical_slots`]. They come from this turn's sample, because a switchover must know of a slot that
+    /// the configuration does not have yet.
+    pub(in crate::host) fn usable_logical_slots(&self, agent: &Agent) -> Vec<String> {
+        let Some(sample) = (self.instance.sample.as_ref()).filter(|it| it.version.at_least(11))
+        else {
+            return Vec::new();
         };
-        let slots = self.dynamic.slots.iter();
-        slots
-            .filter_map(|(name, slot)| Some((name.clone(), logical(&slot.kind)?)))
-            .collect()
+        let is_checked = self.slots.server == Some(sample.postmaster_start_time);
+        let is_broken = |name: &String| is_checked && self.slots.broken.contains(name);
+        // A slot that is still being created has no confirmed position.
+        let mut usable: Vec<PresentSlot> = (sample.slots.iter().flatten())
+            .filter(|slot| !slot.temporary && slot.confirmed_flush_lsn.is_some())
+            .map(present_slot)
+            .filter(|slot| !slot.lost && !is_broken(&slot.name) && !self.is_of_citus(slot))
+            .collect();
+        if !sample.in_recovery && !usable.is_empty() {
+            let mut lasting = self.logical_slots();
+            if (agent.last_cluster.as_ref()).is_some_and(|it| self.keeps_user_slots(it, &usable)) {
+                lasting.extend(slots::users::to_make_permanent(
+                    &usable,
+                    &self.ignored_slots(),
+                ));
+            }
+            usable.retain(|slot| lasting.contains_key(&slot.name));
+        }
+        usable.into_iter().map(|slot| slot.name).collect()
     }
 
     /// The permanent physical slots of a cluster of this type.
@@ -285,6 +347,14 @@ impl Host {
             .filter(|slot| !self.is_of_citus(slot))
             .collect();
         self.slots.on_server(sample.postmaster_start_time);
+        let settings = self.instance.plan().effective.settings.clone();
+        let worker = self.instance.blocking_worker.clone();
+        let disk = Disk {
+            worker: &worker,
+            data_dir: &settings.data_dir,
+            limit: agent.budget(FILE_IO_TIMEOUT),
+        };
+        let mut problems = self.slots.load_records(&disk).await;
 
         let is_leader = agent.lead.is_held();
         let promised = given.as_ref().map(|it| (&it.promise.leader, &it.slots));
@@ -335,7 +405,7 @@ impl Host {
         self.slots.lacking = (!configured.is_empty()).then_some(lacking);
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
         let may_be_permanent = inputs.use_slots && version.at_least(11);
-        let mut problems = slot_problems(&desired, &taken, &configured, version);
+        problems.extend(slot_problems(&desired, &taken, &configured, version));
         let parameters = &self.instance.plan().effective.parameters;
         if is_leader
             && version.at_least(17)
@@ -367,6 +437,7 @@ impl Host {
         problems.extend(invalidated.map(|slot| lost::invalidated_message(&slot.name)));
         // PostgreSQL looks after the slots that it has synchronised.
         logical.retain(|name, _| !synced.iter().any(|slot| slot.name == *name));
+        self.note_origins(&present, &desired.slots, writable);
         let (present, mut of_users) = self.divide_slots(
             agent,
             cluster,
@@ -382,6 +453,14 @@ impl Host {
             self.slots.held.forget();
             self.slots.is_new_cluster = false;
         }
+        // The store tells a later leader which slots are lost.
+        let is_absent = |name: &String| !present.iter().chain(&of_users).any(|it| it.name == *name);
+        let has_other_leader = follows && leader != Some(&agent.me);
+        self.slots.retain_lost_in_restore(|name| {
+            !has_other_leader && configured.contains_key(name) && is_absent(name)
+        });
+        // The lists come before the statements, so that they have each slot that the cluster makes.
+        problems.extend(self.slots.save_records(&disk).await);
         if is_primary && !promoting && !agent.settings.pause {
             self.make_consumers_wait(present.iter().chain(&of_users));
         }
@@ -404,7 +483,6 @@ impl Host {
                 .await;
         }
 
-        let settings = self.instance.plan().effective.settings.clone();
         if let (Some(replayed), true) = (standby, follows) {
             let mut copy = CopyWork {
                 settings: settings.clone(),
@@ -441,6 +519,12 @@ impl Host {
                 .any(|slot| !missing_before.contains(slot))
             {
                 agent.wake_by(clock::now());
+            }
+            // The switchover waits for the copies, and the leader's positions do not wake this loop.
+            if lacking > 0
+                && (cluster.failover.as_ref()).is_some_and(|it| it.scheduled_at.is_none())
+            {
+                agent.wake_by(clock::now() + SWITCHOVER_POLL_INTERVAL);
             }
         }
         self.slots.log_problems(problems);

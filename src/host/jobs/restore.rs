@@ -2,6 +2,9 @@
 
 mod access;
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use anyhow::bail;
 use howdah_backup::restore::new_cluster::{self, NewCluster, Recovered, Restored};
 use howdah_backup::restore::undo;
@@ -10,13 +13,16 @@ use howdah_config::restore::Restore;
 use howdah_core::ha::observation::JobEnd;
 use howdah_core::types::PgVersion;
 use howdah_member::task::ViewReceiver;
+use howdah_postgres::directory::exchange::Replacement;
 use howdah_postgres::files::params::PendingRestart;
 use howdah_postgres::operations;
 use howdah_postgres::process::Postmaster;
+use howdah_postgres::wal::slots::records::Record;
 use serde_json::{Map, Value};
 
 use super::JobContext;
 use crate::host::instance::effective::Effective;
+use crate::host::instance::slots::permanent_logical;
 use crate::host::job::Ended;
 
 /// Where the data of a new cluster came from.
@@ -32,11 +38,20 @@ impl JobContext {
     /// that starts without its store relies on it.
     pub(super) async fn take_restored_files(&self) -> anyhow::Result<()> {
         undo::note_end(self.settings()).await?;
+        self.note_lost_slots(&Replacement::Restore.staging_path(&self.settings().data_dir))?;
         // Without the lease, another leader continues with the full history, and this member must follow it with its present data.
         if self.clearance.has_lost_lease() {
             bail!("the leader key is not ours any more; the restored files are not used");
         }
         operations::take_restored(&self.settings().data_dir, dynamic::CACHE_FILE)
+    }
+
+    /// Notes in restored files that the permanent logical slots are lost. A slot that was created again would begin at the present, and its consumer
+    /// would skip the changes that it had yet to read.
+    fn note_lost_slots(&self, restored: &Path) -> anyhow::Result<()> {
+        let names: BTreeSet<String> = self.logical_slots.keys().cloned().collect();
+        let names = Some(&names).filter(|it| !it.is_empty());
+        Ok(Record::LostInRestore.write(restored, names)?)
     }
 
     /// The restore from the cluster's own backups, or `None` if the cluster is new.
@@ -81,6 +96,9 @@ impl new_cluster::Job for JobContext {
 
     fn with_configuration(&self, recovered: &Recovered<'_>, dynamic: Option<&Dynamic>) -> Self {
         let mut configured = self.clone();
+        configured
+            .logical_slots
+            .extend(dynamic.into_iter().flat_map(permanent_logical));
         let plan = std::sync::Arc::make_mut(&mut configured.plan);
         // The hook has run on this data.
         plan.bootstrap.post_bootstrap.take_if(|_| recovered.is_own);
@@ -97,6 +115,7 @@ impl new_cluster::Job for JobContext {
         section: &Map<String, Value>,
         recovered: &Recovered<'_>,
     ) -> anyhow::Result<PendingRestart> {
+        self.note_lost_slots(&self.settings().data_dir)?;
         self.finish_custom(section, DataOrigin::Backup(recovered))
             .await
     }

@@ -1,5 +1,7 @@
 //! The replication slots that the server has, and the statements for each step of the plan (`howdah_core::slots`).
 
+pub mod records;
+
 use howdah_core::slots::{PresentSlot, SlotAction};
 use howdah_core::types::{Lsn, PgVersion};
 use tokio_postgres::Client;

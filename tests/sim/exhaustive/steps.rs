@@ -192,6 +192,7 @@ impl Model {
             watchdog_failed: false,
             unreplayed: 0,
             lacking_slots: None,
+            logical_slots: None,
             lacks_locale: None,
             is_missorted: None,
             cannot_serve: false,

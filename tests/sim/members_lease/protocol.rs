@@ -336,6 +336,7 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
         watchdog_failed: false,
         unreplayed: 0,
         lacking_slots: None,
+        logical_slots: None,
         lacks_locale: None,
         is_missorted: None,
         cannot_serve: false,

@@ -213,6 +213,7 @@ impl World {
             watchdog_failed: view.watchdog_failed,
             // A slow node is behind with its replay, which its own position does not show.
             lacking_slots: None,
+            logical_slots: None,
             lacks_locale: None,
             is_missorted: None,
             unreplayed: if n.slow { 64 << 20 } else { 0 },

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::ha::decision::Why;
 use crate::types::{Lsn, MemberName, Moment};
 
 /// Why the server was stopped, and what is to follow.
@@ -29,6 +30,8 @@ pub(super) struct SwitchoverMemory {
     /// The candidate of a switchover that has yet to connect, and when the wait for it began.
     pub(super) connection_awaited: Option<(MemberName, Moment)>,
     pub(super) replay_awaited: Option<AwaitedReplay>,
+    pub(super) copies_awaited: Option<AwaitedCopies>,
+    pub(super) refused_for_copies: Option<RefusedForCopies>,
     /// The members that streamed from this server when it was last seen running as a primary.
     pub(super) streamed_by: BTreeSet<MemberName>,
 }
@@ -42,11 +45,30 @@ pub(super) struct AwaitedReplay {
     pub(super) gained_at: Moment,
 }
 
+/// The candidate of a switchover that lacks copies of logical slots.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct AwaitedCopies {
+    pub(super) candidate: MemberName,
+    pub(super) slots: BTreeSet<String>,
+    /// When this request began to wait.
+    pub(super) since: Moment,
+}
+
+/// The logical slots for whose sake this leader has refused switchovers.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct RefusedForCopies {
+    pub(super) slots: BTreeSet<String>,
+    pub(super) first: Moment,
+    pub(super) last: (Moment, Why),
+}
+
 /// The members that may succeed a leader that is stopping. It is reset as a whole while the primary runs and no job does.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct SuccessorMemory {
     /// Members that were on this leader's timeline when its switchover began.
     pub(super) names: BTreeSet<MemberName>,
+    /// They were chosen for their copies of logical slots, so no other member gets the key.
+    pub(super) have_copies: bool,
     /// When the stopped leader began to wait for a successor with a higher priority.
     pub(super) waiting_since: Option<Moment>,
 }

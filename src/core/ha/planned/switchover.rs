@@ -13,7 +13,8 @@ use crate::ha::sync;
 use crate::ha::turn::{Choice, PASS, Turn};
 use crate::types::{Lsn, MemberName};
 
-use super::memory::AwaitedReplay;
+use super::memory::{AwaitedCopies, AwaitedReplay};
+use super::slot_copies::{self, Verdict};
 
 /// How long the old leader waits after its stop for a member to be up to date. Then it starts again.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,6 +82,17 @@ pub(in crate::ha) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
     if turn.obs.settings.standby_cluster.is_some() {
         return switch_over_standby_leader(turn, cluster, able, why);
     }
+    let postgres = &turn.obs.postgres;
+    let keeps_slots = request.leader.is_some()
+        && postgres.malfunction.is_none()
+        && !postgres.logical_slots.is_empty();
+    if keeps_slots {
+        match slot_copies::judge(turn, cluster, &mut able) {
+            Verdict::Proceed => {}
+            Verdict::Wait => return PASS,
+            Verdict::Refuse(why) => return Some((Step::Write(Write::ClearFailover), why)),
+        }
+    }
     let waits = match able.is_empty() {
         true => awaits_lagging(turn, cluster, targets),
         false => {
@@ -91,7 +103,9 @@ pub(in crate::ha) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
     if waits {
         return PASS;
     }
-    begin(turn, able, why).or_else(|| refuse("no healthy candidate"))
+    let stop = begin(turn, able, why);
+    turn.memory.planned.successors.have_copies = keeps_slots;
+    stop.or_else(|| refuse("no healthy candidate"))
 }
 
 /// Whether to wait because the successor does not stream from this leader yet but may still connect. Otherwise clients would wait for it without a
@@ -171,7 +185,7 @@ fn awaits_replay(
 }
 
 /// The members of `able` that have this leader's history and the highest rank among those.
-fn wanted<'a>(
+pub(super) fn wanted<'a>(
     turn: &Turn<'_>,
     cluster: &Cluster,
     able: &'a [(MemberName, PeerAnswer)],
@@ -201,6 +215,7 @@ fn record_successors(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>) -
         .collect();
     let any = !successors.is_empty();
     turn.memory.planned.successors.names = successors;
+    turn.memory.planned.successors.have_copies = false;
     any
 }
 
@@ -257,6 +272,7 @@ pub(in crate::ha) fn begin(
     }
     turn.memory.planned.switchover.stopped_leader = true;
     turn.memory.planned.switchover.connection_awaited = None;
+    turn.memory.planned.switchover.copies_awaited = None;
     let job = Job::Stop {
         mode: StopMode::Fast,
         bound: turn.stop_bound(),
@@ -267,7 +283,7 @@ pub(in crate::ha) fn begin(
     Some((Step::Start(job), why))
 }
 
-/// Reports that a due request is waiting, either for its candidate to connect and catch up or for the members' failsafe promises to expire. No member takes the
+/// Reports that a due request is waiting, either for its candidate to get ready or for the members' failsafe promises to expire. No member takes the
 /// key while its promise lasts (`failsafe`).
 pub(in crate::ha) fn waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     match schedule(turn, cluster.failover.as_ref()?) {
@@ -284,8 +300,14 @@ pub(in crate::ha) fn waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     {
         return Some((Step::Rest, Why::AwaitingReplay { candidate, bytes }));
     }
-    let (candidate, _) = turn.memory.planned.switchover.connection_awaited.clone()?;
-    Some((Step::Rest, Why::AwaitingConnection { candidate }))
+    let memory = &turn.memory.planned.switchover;
+    if let Some((candidate, _)) = memory.connection_awaited.clone() {
+        return Some((Step::Rest, Why::AwaitingConnection { candidate }));
+    }
+    let AwaitedCopies {
+        candidate, slots, ..
+    } = memory.copies_awaited.clone()?;
+    Some((Step::Rest, Why::AwaitingCopies { candidate, slots }))
 }
 
 fn refuse(because: &'static str) -> Choice {
@@ -459,8 +481,10 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
     // A member's timeline is best known while it streams, so what was known when the switchover began counts.
     let mine = turn.memory.history.was_primary_on();
     let successors = &turn.memory.planned.successors.names;
+    let admits_others = turn.obs.stopping || !turn.memory.planned.successors.have_copies;
     let fit = |(name, answer): &(MemberName, PeerAnswer)| {
-        successors.contains(name) || (answer.timeline.is_some() && answer.timeline == mine)
+        successors.contains(name)
+            || (admits_others && answer.timeline.is_some() && answer.timeline == mine)
     };
     let (to, answer) = best(turn, cluster, able.into_iter().filter(fit))?;
     let behind = all.unwrap_or_default().into_iter().filter(fit);

@@ -1,5 +1,5 @@
-//! Handles slots that users create. If the cluster keeps them, the leader makes the logical ones permanent. Otherwise the log reports their removal,
-//! and which setting would keep them.
+//! Handles slots that users create. If the cluster keeps them, the leader makes the logical ones permanent, and a standby leaves alone those
+//! that were made on it. Otherwise the log reports their removal, and which setting would keep them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use super::{Agent, Host};
 #[derive(Default)]
 pub(super) struct UserSlots {
     own: OwnSlots,
-    /// The user slots that this leader has had, so that each is logged once.
+    /// The user slots that this server has had, so that each is logged once.
     had: BTreeSet<String>,
     /// The unused slots that a standby cluster's member had at its start. They came with the data, from the cluster that it belonged to before.
     inherited: Option<BTreeSet<String>>,
@@ -53,7 +53,9 @@ impl UserSlots {
                 true => {
                     "patronictl edit-config -s keep_user_slots=true keeps all user-created slots, and ignore_slots keeps individual ones"
                 }
-                false => "ignore_slots in the dynamic configuration keeps it",
+                false => {
+                    "ignore_slots in the dynamic configuration keeps it, and keep_user_slots keeps those that are created on this standby"
+                }
             };
             tracing::warn!(
                 "the replication slot {name} belongs to no member and is not permanent, so it is removed {when}: {remedy}"
@@ -63,10 +65,16 @@ impl UserSlots {
     }
 }
 
+fn announce_local(name: &str) {
+    tracing::info!(
+        "the replication slot {name} was created by a user and is kept on this server only; it retains WAL until it is dropped"
+    );
+}
+
 impl Host {
-    /// Whether slots that users create on the primary are kept. In a cluster that has not decided, a user's logical slot among `present` does, because
+    /// Whether slots that users create are kept. In a cluster that has not decided, a user's logical slot among `present` does, because
     /// its consumer would miss rows without an error. A cluster with `ignore_slots` or a member that runs Patroni relies on Patroni's rule.
-    fn keeps_user_slots(&self, cluster: &Cluster, present: &[PresentSlot]) -> bool {
+    pub(super) fn keeps_user_slots(&self, cluster: &Cluster, present: &[PresentSlot]) -> bool {
         let by_default = || {
             let mut lasting = users::to_make_permanent(present, &[]).into_keys();
             self.always_keeps_user_slots()
@@ -80,6 +88,53 @@ impl Host {
     fn always_keeps_user_slots(&self) -> bool {
         let config = &self.loaded.config;
         config.bootstrap.official || config.production.is_some()
+    }
+
+    /// Updates the list by which a standby tells its consumers' slots from the others. `members` holds the slots that members need.
+    pub(super) fn note_origins(
+        &mut self,
+        present: &[PresentSlot],
+        members: &BTreeMap<String, DesiredSlot>,
+        is_primary: bool,
+    ) {
+        let slots = &mut self.slots;
+        // The sample may lack a slot that a statement is creating.
+        let is_changing =
+            slots.statements_ended || (slots.statements.is_some() && slots.changes_slots);
+        let Some(kept) = &mut slots.not_of_consumers else {
+            return;
+        };
+        let before = kept.names.take();
+        let awaited = before.iter().flatten().filter(|_| is_changing);
+        let wanted = (members.keys())
+            .chain(self.dynamic.slots.keys())
+            .chain(awaited);
+        kept.names =
+            (!is_primary).then(|| users::not_of_consumers(before.as_ref(), wanted, present));
+    }
+
+    /// Divides a following standby's slots like [`Host::divide_slots`].
+    fn divide_on_standby(
+        &mut self,
+        cluster: &Cluster,
+        present: Vec<PresentSlot>,
+        members: &BTreeMap<String, DesiredSlot>,
+    ) -> (Vec<PresentSlot>, Vec<PresentSlot>) {
+        let is_of_consumer = |slot: &PresentSlot| match &self.slots.not_of_consumers {
+            Some(kept) => kept.names.is_some() && !kept.has(&slot.name),
+            None => !members.contains_key(&slot.name) && !self.slots.users.own.has(&slot.name),
+        };
+        let (mut of_consumers, mut managed): (Vec<_>, Vec<_>) =
+            present.into_iter().partition(is_of_consumer);
+        if !self.keeps_user_slots(cluster, &of_consumers) {
+            managed.append(&mut of_consumers);
+        }
+        let names = of_consumers.iter().map(|slot| slot.name.clone()).collect();
+        let before = std::mem::replace(&mut self.slots.users.had, names);
+        for name in self.slots.users.had.difference(&before) {
+            announce_local(name);
+        }
+        (managed, of_consumers)
     }
 
     /// Divides this server's slots into those that the cluster manages and those of users, which are left alone. `members` holds the slots that
@@ -102,7 +157,10 @@ impl Host {
         (inherited.get_or_insert_with(|| unused.clone())).retain(|it| unused.contains(it));
         // A restarting primary is a standby without an upstream until it leads again. That does not count as following.
         let follows = !agent.lead.is_held() && leader.is_some_and(|leader| *leader != agent.me);
-        if follows || !self.keeps_user_slots(cluster, &present) {
+        if follows {
+            return self.divide_on_standby(cluster, present, members);
+        }
+        if !self.keeps_user_slots(cluster, &present) {
             self.slots.users.had.clear();
             return (present, Vec::new());
         }
@@ -134,10 +192,7 @@ impl Host {
         let had = &mut self.slots.users.had;
         for slot in of_users.iter().filter(|slot| slot.physical) {
             if had.insert(slot.name.clone()) {
-                tracing::info!(
-                    "the replication slot {} was created by a user and is kept on this server only; it retains WAL until it is dropped",
-                    slot.name
-                );
+                announce_local(&slot.name);
             }
         }
         let lasting = users::to_make_permanent(of_users, ignored);

@@ -291,7 +291,12 @@ async fn precheck(
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)));
     let mut answers = api.peers(cluster).poll(urls, PEER_STATUS_TIMEOUT);
     let mut lacking = None;
+    let awaits_copies = action == Action::Switchover && !api.view().logical_slots.is_empty();
     while let Some(peer) = answers.recv().await {
+        // The candidate may be restarting for its copies of the logical slots, which the leader waits for.
+        if awaits_copies && peer.is_returning() {
+            return Ok(());
+        }
         match peer.answer.filter(|answer| answer.may_be_requested()) {
             Some(answer)
                 if action == Action::Switchover

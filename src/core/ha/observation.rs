@@ -798,7 +798,8 @@ impl Peer {
 
     /// Whether the peer has answered but cannot report its position, because its PostgreSQL is between a stop and the next start. That includes a
     /// failed start, which is retried.
-    pub(super) fn is_returning(&self) -> bool {
+    #[must_use]
+    pub fn is_returning(&self) -> bool {
         let between = matches!(
             self.state,
             Some(

@@ -45,10 +45,11 @@ pub(super) struct AwaitedReplay {
     pub(super) gained_at: Moment,
 }
 
-/// The candidate of a switchover that lacks copies of logical slots.
+/// The candidate of a switchover in a cluster with logical slots.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct AwaitedCopies {
     pub(super) candidate: MemberName,
+    /// The slots that it lacked when it last answered.
     pub(super) slots: BTreeSet<String>,
     /// When this request began to wait.
     pub(super) since: Moment,

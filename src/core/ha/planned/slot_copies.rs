@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::ha::Memory;
-use crate::ha::decision::Why;
+use crate::ha::decision::{PeerTarget, Why};
 use crate::ha::observation::PeerAnswer;
 use crate::ha::turn::Turn;
 use crate::types::{MemberName, Moment};
@@ -30,10 +30,12 @@ pub(super) enum Verdict {
     Refuse(Why),
 }
 
-/// Judges a switchover to one of `able`. If it may proceed, the members that would lose a further slot are taken out of `able`.
+/// Judges a switchover to one of `asked`, of which `able` may lead now. If it may proceed, the members that would lose a further slot are taken
+/// out of `able`.
 pub(super) fn judge(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
+    asked: &[PeerTarget],
     able: &mut Vec<(MemberName, PeerAnswer)>,
 ) -> Verdict {
     let (obs, now) = (turn.obs, turn.obs.now);
@@ -55,13 +57,13 @@ pub(super) fn judge(
     let since = before.as_ref().map_or(now, |it| it.since);
     let is_late = now.since(since) >= COPIES_TIMEOUT;
     let before = before.map(|it| (it.candidate, it.slots));
-    // A standby restarts to take its copies, and may then have to become synchronous again.
-    let is_away = |(candidate, _): &(MemberName, _)| !able.iter().any(|it| it.0 == *candidate);
-    let (candidate, slots) = match (before, closest) {
-        (Some(before), Some(_)) if is_away(&before) && !is_late => before,
-        (_, Some(found)) | (Some(found), None) => found,
-        (None, None) => return Verdict::Proceed,
+    let unseen = || Some((asked.first()?.name.clone(), BTreeSet::new()));
+    let Some(known) = before.or_else(|| closest.clone()).or_else(unseen) else {
+        return Verdict::Proceed;
     };
+    // A standby restarts to take its copies, and may then have to become synchronous again.
+    let may_return = !is_late && !able.iter().any(|(name, _)| *name == known.0);
+    let (candidate, slots) = closest.filter(|_| !may_return).unwrap_or(known);
     // A standby that commits depend on delays its restart for up to `ttl`, so an earlier repetition proves nothing.
     let ttl = obs.settings.ttl;
     let earlier = (memory.refused_for_copies.as_ref())
@@ -82,11 +84,11 @@ pub(super) fn judge(
         });
         return Verdict::Refuse(why);
     }
-    let proceeds = slots.is_empty() || is_given_up;
+    let proceeds = !may_return && (slots.is_empty() || is_given_up);
     if proceeds {
         able.retain(|it| lacked(it).is_subset(&slots));
     }
-    memory.copies_awaited = (!slots.is_empty()).then_some(AwaitedCopies {
+    memory.copies_awaited = Some(AwaitedCopies {
         candidate,
         slots,
         since,

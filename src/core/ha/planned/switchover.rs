@@ -87,7 +87,7 @@ pub(in crate::ha) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
         && postgres.malfunction.is_none()
         && !postgres.logical_slots.is_empty();
     if keeps_slots {
-        match slot_copies::judge(turn, cluster, &mut able) {
+        match slot_copies::judge(turn, cluster, &targets, &mut able) {
             Verdict::Proceed => {}
             Verdict::Wait => return PASS,
             Verdict::Refuse(why) => return Some((Step::Write(Write::ClearFailover), why)),
@@ -307,7 +307,11 @@ pub(in crate::ha) fn waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let AwaitedCopies {
         candidate, slots, ..
     } = memory.copies_awaited.clone()?;
-    Some((Step::Rest, Why::AwaitingCopies { candidate, slots }))
+    let why = match slots.is_empty() {
+        true => Why::AwaitingConnection { candidate },
+        false => Why::AwaitingCopies { candidate, slots },
+    };
+    Some((Step::Rest, why))
 }
 
 fn refuse(because: &'static str) -> Choice {

@@ -112,7 +112,7 @@ fn a_restore_loses_the_listed_slots_until_they_are_created_again() {
     restore_in_place(node, &["--to-name", "here"]).unwrap();
     is_lost_until_created(&cluster, "second");
 
-    ctl(node, &["backup", "now"]).unwrap();
+    node.await_backups(&["full", "incr"]);
     archive_everything(node);
     lose(&mut cluster);
     cluster.nodes[0].start();

@@ -191,7 +191,7 @@ impl Host {
         next.lacking_slots = self.slots.lacking();
         next.logical_slots.clone_from(&local.logical_slots);
         next.refusal_for_slots =
-            (agent.memory.refusal_for_slots()).map(|(at, why)| (*at, why.to_string()));
+            (agent.memory.refusal_for_slots()).map(|(at, why)| (at, why.to_string()));
         next.explanation = howdah_core::ha::explain::own(obs, why);
         next.explanation.sentence =
             howdah_support::causes::without_output(&next.explanation.sentence);

@@ -1,8 +1,8 @@
 //! What the core remembers about a stop that this member has chosen.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use crate::ha::decision::Why;
 use crate::types::{Lsn, MemberName, Moment};
 
 /// Why the server was stopped, and what is to follow.
@@ -58,9 +58,12 @@ pub(super) struct AwaitedCopies {
 /// The logical slots for whose sake this leader has refused switchovers.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct RefusedForCopies {
+    pub(super) candidate: MemberName,
     pub(super) slots: BTreeSet<String>,
     pub(super) first: Moment,
-    pub(super) last: (Moment, Why),
+    pub(super) last: Moment,
+    /// How long after `last` a repeated request goes on without the slots.
+    pub(super) repeat_in: Duration,
 }
 
 /// The members that may succeed a leader that is stopping. It is reset as a whole while the primary runs and no job does.

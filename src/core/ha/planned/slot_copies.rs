@@ -14,7 +14,6 @@ use crate::ha::turn::Turn;
 use crate::types::{MemberName, Moment};
 
 use super::memory::{AwaitedCopies, RefusedForCopies};
-use super::switchover::wanted;
 
 /// How long a request waits. The API gives up on it after 20 seconds, and has to pass a refusal on before that.
 const COPIES_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,12 +29,13 @@ pub(super) enum Verdict {
     Refuse(Why),
 }
 
-/// Judges a switchover to one of `asked`, of which `able` may lead now. If it may proceed, the members that would lose a further slot are taken
-/// out of `able`.
+/// Judges a switchover to one of `asked`, of which `able` may lead now and `wanted` rank highest. If it may proceed, the members that would
+/// lose a further slot are taken out of `able`.
 pub(super) fn judge(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     asked: &[PeerTarget],
+    wanted: &[(MemberName, PeerAnswer)],
     able: &mut Vec<(MemberName, PeerAnswer)>,
 ) -> Verdict {
     let (obs, now) = (turn.obs, turn.obs.now);
@@ -49,7 +49,7 @@ pub(super) fn judge(
         let slots = obs.postgres.logical_slots.iter();
         BTreeSet::from_iter(slots.filter(|slot| !has(slot)).cloned())
     };
-    let closest = (wanted(turn, cluster, able).into_iter())
+    let closest = (wanted.iter())
         .map(|it| (it.0.clone(), lacked(it)))
         .min_by_key(|(_, slots)| slots.len());
     let memory = &mut turn.memory.planned.switchover;
@@ -72,17 +72,14 @@ pub(super) fn judge(
     let is_given_up = is_late && earlier.is_some_and(|first| since.since(first) >= ttl);
     if is_late && !is_given_up && !slots.is_empty() {
         let first = earlier.unwrap_or(now);
-        let why = Why::CopiesLacking {
+        let refused = memory.refused_for_copies.insert(RefusedForCopies {
             candidate,
-            slots: slots.clone(),
-            repeat_in: ttl.saturating_sub(now.since(first)),
-        };
-        memory.refused_for_copies = Some(RefusedForCopies {
             slots,
             first,
-            last: (now, why.clone()),
+            last: now,
+            repeat_in: ttl.saturating_sub(now.since(first)),
         });
-        return Verdict::Refuse(why);
+        return Verdict::Refuse(reason(refused));
     }
     let proceeds = !may_return && (slots.is_empty() || is_given_up);
     if proceeds {
@@ -102,11 +99,19 @@ pub(super) fn judge(
     Verdict::Wait
 }
 
+fn reason(refused: &RefusedForCopies) -> Why {
+    Why::CopiesLacking {
+        candidate: refused.candidate.clone(),
+        slots: refused.slots.clone(),
+        repeat_in: refused.repeat_in,
+    }
+}
+
 impl Memory {
     /// When this leader last refused a switchover for the sake of logical slots, and its reason.
     #[must_use]
-    pub fn refusal_for_slots(&self) -> Option<&(Moment, Why)> {
+    pub fn refusal_for_slots(&self) -> Option<(Moment, Why)> {
         let refused = self.planned.switchover.refused_for_copies.as_ref();
-        refused.map(|it| &it.last)
+        refused.map(|it| (it.last, reason(it)))
     }
 }

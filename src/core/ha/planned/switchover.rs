@@ -87,7 +87,8 @@ pub(in crate::ha) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
         && postgres.malfunction.is_none()
         && !postgres.logical_slots.is_empty();
     if keeps_slots {
-        match slot_copies::judge(turn, cluster, &targets, &mut able) {
+        let wanted: Vec<_> = wanted(turn, cluster, &able).into_iter().cloned().collect();
+        match slot_copies::judge(turn, cluster, &targets, &wanted, &mut able) {
             Verdict::Proceed => {}
             Verdict::Wait => return PASS,
             Verdict::Refuse(why) => return Some((Step::Write(Write::ClearFailover), why)),
@@ -185,7 +186,7 @@ fn awaits_replay(
 }
 
 /// The members of `able` that have this leader's history and the highest rank among those.
-pub(super) fn wanted<'a>(
+fn wanted<'a>(
     turn: &Turn<'_>,
     cluster: &Cluster,
     able: &'a [(MemberName, PeerAnswer)],

@@ -195,6 +195,7 @@ impl Picture {
                 replay_paused: false,
                 standby_names: None,
                 missing_slots: Vec::new(),
+                logical_slots: Vec::new(),
                 lacking_slots: None,
                 lacks_locale: None,
                 is_missorted: None,
@@ -502,6 +503,9 @@ impl Picture {
                 };
                 self.obs.agent_since = Moment(secs(time)?);
             }
+            "logical" => {
+                self.obs.postgres.logical_slots = rest.iter().map(ToString::to_string).collect();
+            }
             "missing" => {
                 self.obs.postgres.missing_slots = rest.iter().map(ToString::to_string).collect();
             }
@@ -661,6 +665,11 @@ impl Picture {
                         lacking_slots: match kind {
                             "slots" | "away-slots" => Some(0),
                             "slotless" | "away-slotless" => Some(1),
+                            _ => None,
+                        },
+                        logical_slots: match kind {
+                            "slots" | "away-slots" => Some(vec!["events".to_owned()]),
+                            "slotless" | "away-slotless" => Some(Vec::new()),
                             _ => None,
                         },
                         cannot_serve: kind.starts_with("ailing"),

@@ -4,8 +4,10 @@
 //! restore would return an old state. Nothing in an empty directory tells it from a new one, so the cluster remembers where it has had its stanza.
 //! The store has that for members that have never seen the repository. Each member has it on its disk too, because a store can be wiped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use howdah_core::stanza::Token;
@@ -13,6 +15,7 @@ use howdah_core::types::SystemId;
 use howdah_postgres::wal::if_present;
 use howdah_support::threads::spawn_blocking_with;
 use howdah_view::backups::inventory::Inventory;
+use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::options::Address;
@@ -20,6 +23,16 @@ use crate::pgbackrest::{self, selection};
 
 /// The member's own record, in its work directory.
 const FILE: &str = "places.json";
+/// The record as releases before 0.5 have stored it. It counts until [`FILE`] exists.
+const EARLIER_FILE: &str = "directories.json";
+
+/// A directory that has had the stanza, in [`EARLIER_FILE`].
+#[derive(Deserialize)]
+struct EarlierDirectory {
+    path: String,
+    inode: u64,
+    cluster: String,
+}
 
 /// The data whose stanza is looked for.
 #[derive(Debug, Clone, Copy)]
@@ -51,10 +64,15 @@ pub(crate) async fn survey(
     let reading = spawn_blocking_with(address, move |address| {
         let locate = |it: &u32| Ok((*it, selection::location(address, *it)?));
         let locations: io::Result<Vec<_>> = numbers.iter().map(locate).collect();
-        Ok((locations?, read(&address.directory().join(FILE))?))
+        let own = read(&address.directory().join(FILE))?;
+        let earlier = match own {
+            Some(_) => BTreeSet::new(),
+            None => read_earlier(&address.directory().join(EARLIER_FILE), address.stanza())?,
+        };
+        Ok((locations?, own.unwrap_or_default(), earlier))
     });
-    let (locations, own) = reading.await?;
-    let known = own.union(stored).copied().collect();
+    let (locations, own, earlier) = reading.await?;
+    let known = own.iter().chain(&earlier).chain(stored).copied().collect();
     let survey = compare(address.stanza(), &locations, inventory, data, &known);
     if survey.places != own {
         let path = address.directory().join(FILE);
@@ -69,10 +87,27 @@ pub(crate) async fn survey(
     Ok(survey)
 }
 
-fn read(file: &Path) -> io::Result<BTreeSet<Token>> {
+fn read(file: &Path) -> io::Result<Option<BTreeSet<Token>>> {
+    let text = if_present(std::fs::read(file))?;
+    let numbers = text.map(|it| serde_json::from_slice::<Vec<u64>>(&it).unwrap_or_default());
+    Ok(numbers.map(|it| it.into_iter().map(Token).collect()))
+}
+
+/// The recorded directories that have been replaced, as by an empty mount point. That record lacks the stanza's name, so an unchanged directory
+/// without the stanza means that the name has changed.
+fn read_earlier(file: &Path, stanza: &str) -> io::Result<BTreeSet<Token>> {
     let text = if_present(std::fs::read(file))?.unwrap_or_default();
-    let numbers: Vec<u64> = serde_json::from_slice(&text).unwrap_or_default();
-    Ok(numbers.into_iter().map(Token).collect())
+    let all: BTreeMap<u32, EarlierDirectory> = serde_json::from_slice(&text).unwrap_or_default();
+    let replaced = (all.into_values())
+        .filter(|it| !std::fs::metadata(&it.path).is_ok_and(|now| now.ino() == it.inode));
+    Ok(replaced
+        .map(|it| token("", &it.path, stanza, &it.cluster))
+        .collect())
+}
+
+fn token(service: &str, path: &str, stanza: &str, system_id: impl Display) -> Token {
+    let hash = Sha256::digest(format!("{service}\n{path}\n{stanza}\n{system_id}"));
+    Token(hash.iter().fold(0, |all, byte| all << 8 | u64::from(*byte)))
 }
 
 fn compare(
@@ -84,11 +119,7 @@ fn compare(
 ) -> Survey {
     let mut survey = Survey::default();
     for (number, location) in locations {
-        let token = |of: &SystemId| {
-            let (service, path) = (&location.service, &location.path);
-            let hash = Sha256::digest(format!("{service}\n{path}\n{stanza}\n{of}"));
-            Token(hash.iter().fold(0, |all, byte| all << 8 | u64::from(*byte)))
-        };
+        let token = |of: &SystemId| token(&location.service, &location.path, stanza, of);
         let there = inventory.usable().find(|it| it.number == *number);
         let has_stanza = |of| there.is_some_and(|it| it.owners().any(|owner| owner == of));
         let mut ours = [data.system_id].into_iter().chain(data.predecessor);
@@ -160,6 +191,26 @@ mod tests {
         let upgraded = look(PLACE, &[NEW, OLD], Shows::Nothing, &unreadable);
         assert_eq!(upgraded.missing.len(), 1);
         assert_eq!(look(PLACE, &[NEW], Shows::Nothing, &upgraded), upgraded);
+    }
+
+    #[test]
+    fn the_earlier_record_counts_only_for_a_directory_that_was_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let (file, path) = (
+            root.path().join(EARLIER_FILE),
+            root.path().to_str().unwrap(),
+        );
+        let inode = root.path().metadata().unwrap().ino();
+        for (recorded, missing) in [(inode, 0), (inode + 1, 1)] {
+            let text = serde_json::json!({"1": {"path": path, "inode": recorded, "cluster": OLD}});
+            std::fs::write(&file, text.to_string()).unwrap();
+            let before = Survey {
+                places: read_earlier(&file, "demo").unwrap(),
+                missing: Vec::new(),
+            };
+            let found = look((path, "demo"), &[OLD], Shows::Nothing, &before);
+            assert_eq!(found.missing.len(), missing);
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod planned;
 mod roles;
 mod sync;
 mod turn;
+pub mod waiting_commits;
 mod why;
 mod wording;
 mod work;
@@ -40,7 +41,7 @@ pub use history::waypoint::{
 pub use memory::Memory;
 pub use observation::Observation;
 pub use permit::{Ground, Permit};
-pub use sync::{listed_standbys, waiting_commits};
+pub use sync::{listed_standbys, standby_count};
 pub use writing::consent::{
     FailsafeRequest, Objection, Recipient, is_failover_requested, objection,
 };

@@ -15,7 +15,6 @@ mod plan;
 mod second_copy;
 #[cfg(test)]
 mod tests;
-pub mod waiting_commits;
 
 use std::time::Duration;
 
@@ -28,12 +27,12 @@ use super::observation::{
     Outcome, Position, Replication, SenderSyncState, StandbyNames, Synchronous,
 };
 use super::turn::{Choice, PASS, Turn};
+use super::waiting_commits::Confirmation;
 use memory::InForce;
 
 use candidates::Candidate;
 use names::{Method, Names};
 use plan::{Change, Node, Nodes, PlanInput, State, Style};
-use waiting_commits::Confirmation;
 
 /// After a reload, every process that is not busy has loaded the new value within this time.
 const RELOAD_DELAY: Duration = Duration::from_millis(100);
@@ -94,7 +93,18 @@ fn note_confirmation(turn: &mut Turn<'_>) {
         obs.settings.synchronous != Synchronous::Off || running.names == ISOLATED_PLACEHOLDER;
     let is_guarded = obs.settings.isolation_hold && is_managed && !running.names.is_empty();
     turn.memory.sync.confirmation = match obs.postgres.position {
-        Some(Position::Primary { lsn, .. }) if is_guarded => Some(Confirmation::of(running, lsn)),
+        Some(Position::Primary { lsn, .. }) if is_guarded => {
+            let standbys = (running.standbys.iter())
+                .filter(|it| matches!(it.standing, SenderSyncState::Sync | SenderSyncState::Quorum))
+                .filter_map(|it| it.flushed);
+            let needed = standby_count(&running.names);
+            Some(Confirmation::new(
+                running.at,
+                lsn,
+                needed,
+                standbys.collect(),
+            ))
+        }
         _ => None,
     };
 }
@@ -420,6 +430,12 @@ fn required(names: Option<&Names>) -> (usize, Nodes) {
 #[must_use]
 pub fn listed_standbys(names: &str) -> Vec<String> {
     names::parse(names).map_or_else(Vec::new, |parsed| parsed.names)
+}
+
+/// How many connections PostgreSQL waits for under this value of `synchronous_standby_names`, such as 2 for `ANY 2 (a,b,c)`.
+#[must_use]
+pub fn standby_count(names: &str) -> usize {
+    names::parse(names).map_or(0, |it| usize::try_from(it.count).unwrap_or(usize::MAX))
 }
 
 /// How many standbys must confirm a commit under this value of `synchronous_standby_names`.

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use howdah_core::ha::waiting_commits::{Confirmation, Freeze, Stall};
 use howdah_core::types::{Lsn, Moment};
+use howdah_postgres::Settings;
 use howdah_postgres::process::{Postmaster, Process};
 use howdah_support::clock;
 use rustix::process::Signal;
 use tokio::sync::watch;
 
-use crate::host::instance::plan::Plan;
 use crate::host::{Agent, Host};
 use line::{Answer, Line};
 
@@ -34,7 +34,7 @@ pub(in crate::host) struct FrozenCommits {
 #[derive(Clone)]
 struct Order {
     freeze: Freeze,
-    plan: Arc<Plan>,
+    settings: Arc<Settings>,
     /// Thaws the sessions even if the task has no connection of its own.
     seen: Option<Confirmation>,
 }
@@ -120,7 +120,7 @@ impl Guard {
     async fn look(&mut self, order: &Order) -> Duration {
         let may_freeze = order.freeze == Freeze::AtOnce || self.stall.is_overdue(clock::now());
         let lists_sessions = may_freeze || self.may_inherit || !self.frozen.is_empty();
-        let answer = self.line.ask(&order.plan, lists_sessions).await;
+        let answer = self.line.ask(&order.settings, lists_sessions).await;
         // Init has frozen the whole server, and thaws it too.
         if self.postmaster.is_stopped() {
             return BEHIND_INTERVAL;
@@ -205,7 +205,7 @@ impl Host {
         let freeze = agent.memory.freeze();
         let order = Order {
             freeze,
-            plan: self.instance.plan().clone(),
+            settings: Arc::new(self.instance.plan().effective.settings.clone()),
             seen: agent.memory.confirmation(),
         };
         let postmaster = self.instance.postmaster.as_ref();

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use crate::ha::memory::Memory;
 use crate::ha::observation::StandbyNames;
+use crate::ha::waiting_commits::Confirmation;
 use crate::types::{Lsn, MemberName, Moment, Revision};
-
-use super::waiting_commits::Confirmation;
 
 /// How far changes to the synchronous standbys have taken effect.
 #[derive(Debug, Clone, PartialEq, Default)]

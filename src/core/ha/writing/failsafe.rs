@@ -27,8 +27,9 @@ use crate::ha::history::histories;
 use crate::ha::observation::{
     JobView, Outcome, Peer, Position, Process, Promise, StoreView, Synchronous,
 };
-use crate::ha::sync::{self, waiting_commits::Confirmation};
+use crate::ha::sync;
 use crate::ha::turn::{Choice, PASS, Turn};
+use crate::ha::waiting_commits::Confirmation;
 use crate::leader_failure::LEASE_RESERVE;
 use crate::lease::before;
 use crate::types::{MemberName, Moment, PgState, Revision, Role};

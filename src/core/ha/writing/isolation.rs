@@ -4,7 +4,7 @@
 //! mode, every member) confirms the lease, and the old value is restored. Or PostgreSQL is stopped, which ends the waiting sessions without an
 //! answer. A member that may have been replaced never releases the commits.
 //!
-//! While it is isolated, the waiting sessions are frozen without delay, in the synchronous modes too (`sync::waiting_commits`).
+//! While it is isolated, the waiting sessions are frozen without delay, in the synchronous modes too (`waiting_commits`).
 
 use std::time::Duration;
 

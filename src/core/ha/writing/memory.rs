@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::ha::memory::Memory;
-use crate::ha::sync::waiting_commits::{Freeze, Stall};
+use crate::ha::waiting_commits::{Freeze, Stall};
 use crate::types::{MemberName, Moment, Revision};
 
 /// What failsafe mode, the members' lease, a pause and isolation keep.

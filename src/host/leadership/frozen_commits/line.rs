@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use howdah_core::ha::standby_count;
 use howdah_core::ha::waiting_commits::Confirmation;
 use howdah_core::types::{Lsn, Moment, PgVersion};
+use howdah_postgres::Settings;
 use howdah_postgres::sql::{Session, SqlError, Target};
 use howdah_support::clock;
 use tokio_postgres::Statement;
-
-use crate::host::instance::plan::Plan;
 
 /// How long one look waits for the answer. The question stays open for the next.
 const PATIENCE: Duration = Duration::from_millis(200);
@@ -61,10 +61,15 @@ impl Line {
     }
 
     /// Returns `None` if the server has not answered yet, or cannot be asked.
-    pub(super) async fn ask(&mut self, plan: &Arc<Plan>, lists_sessions: bool) -> Option<Answer> {
+    pub(super) async fn ask(
+        &mut self,
+        settings: &Arc<Settings>,
+        lists_sessions: bool,
+    ) -> Option<Answer> {
         let rests = (self.failed_at).is_some_and(|at| clock::now().since(at) < RETRY_DELAY);
         if self.question.is_none() && self.is_possible && !rests {
-            self.question = Some(ask(self.open.take(), plan.clone(), lists_sessions).boxed_local());
+            self.question =
+                Some(ask(self.open.take(), settings.clone(), lists_sessions).boxed_local());
         }
         let waiting = tokio::time::timeout(PATIENCE, self.question.as_mut()?);
         let result = waiting.await.ok()?;
@@ -83,13 +88,13 @@ impl Line {
 
 async fn ask(
     open: Option<Open>,
-    plan: Arc<Plan>,
+    settings: Arc<Settings>,
     lists_sessions: bool,
 ) -> Result<(Open, Answer), SqlError> {
     let (session, statement) = match open.filter(|(session, _)| !session.is_closed()) {
         Some(open) => open,
         None => {
-            let target = Target::local(&plan.effective.settings).named("Patroni commits");
+            let target = Target::local(&settings).named("Patroni commits");
             let session = target.connect().await?;
             session.simple(SETTINGS_SQL).await?;
             let statement = session.client().prepare(CONFIRMATION_SQL).await?;
@@ -104,7 +109,7 @@ async fn ask(
         seen: Confirmation::new(
             at,
             lsn(row.try_get(0)?),
-            row.try_get(1)?,
+            standby_count(row.try_get(1)?),
             standbys.collect(),
         ),
         lists_sessions,

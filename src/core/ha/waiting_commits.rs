@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use crate::ha::observation::{Replication, SenderSyncState};
 use crate::types::{Lsn, Moment};
-
-use super::names;
 
 /// Sessions are frozen once the standbys have confirmed nothing for this long. A needless freeze costs a commit only the time of one more poll.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,13 +33,13 @@ pub struct Confirmation {
 }
 
 impl Confirmation {
-    /// `standbys` are the flush positions of the connections whose `sync_state` is `sync` or `quorum`.
+    /// `needed` is the [count](super::standby_count) in `synchronous_standby_names`. `standbys` are the flush positions of the connections whose
+    /// `sync_state` is `sync` or `quorum`.
     ///
     /// Like PostgreSQL, this counts connections and not names. A stricter count, such as `sync::acknowledged`, would keep sessions frozen beside a
     /// standby's dead connection, although the server has released them.
     #[must_use]
-    pub fn new(at: Moment, flushed: Lsn, standby_names: &str, mut standbys: Vec<Lsn>) -> Self {
-        let needed = names::parse(standby_names).map_or(0, |it| it.count as usize);
+    pub fn new(at: Moment, flushed: Lsn, needed: usize, mut standbys: Vec<Lsn>) -> Self {
         standbys.sort_unstable_by(|a, b| b.cmp(a));
         let confirmed = match needed.checked_sub(1) {
             Some(last) => standbys.get(last).copied(),
@@ -53,13 +50,6 @@ impl Confirmation {
             flushed,
             confirmed,
         }
-    }
-
-    pub(super) fn of(running: &Replication, flushed: Lsn) -> Self {
-        let standbys = (running.standbys.iter())
-            .filter(|it| matches!(it.standing, SenderSyncState::Sync | SenderSyncState::Quorum))
-            .filter_map(|it| it.flushed);
-        Self::new(running.at, flushed, &running.names, standbys.collect())
     }
 
     /// Whether the standbys have every commit up to this position.
@@ -98,7 +88,12 @@ mod tests {
 
     fn seen(millis: u64, flushed: u64, names: &str, standbys: &[u64]) -> Confirmation {
         let standbys = standbys.iter().copied().map(Lsn).collect();
-        Confirmation::new(at(millis), Lsn(flushed), names, standbys)
+        Confirmation::new(
+            at(millis),
+            Lsn(flushed),
+            crate::ha::standby_count(names),
+            standbys,
+        )
     }
 
     fn at(millis: u64) -> Moment {

@@ -294,7 +294,7 @@ async fn precheck(
     let awaits_copies = action == Action::Switchover && !api.view().logical_slots.is_empty();
     while let Some(peer) = answers.recv().await {
         // The candidate may be restarting for its copies of the logical slots, which the leader waits for.
-        if awaits_copies && peer.is_returning() {
+        if awaits_copies && peer.error.is_none() && peer.answer.is_none() {
             return Ok(());
         }
         match peer.answer.filter(|answer| answer.may_be_requested()) {

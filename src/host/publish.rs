@@ -190,8 +190,19 @@ impl Host {
         next.rebuilds_indexes = agent.memory.rebuilds_indexes();
         next.lacking_slots = self.slots.lacking();
         next.logical_slots.clone_from(&local.logical_slots);
-        next.refusal_for_slots =
-            (agent.memory.refusal_for_slots()).map(|(at, why)| (at, why.to_string()));
+        let refusal = (agent.memory.refusal_for_slots()).map(|(at, why)| (at, why.to_string()));
+        if let Some((_, text)) = &refusal
+            && refusal != self.view.borrow().refusal_for_slots
+        {
+            tracing::warn!("{text}");
+        }
+        next.refusal_for_slots = refusal;
+        next.confirms_in_other_site = agent.memory.confirms_in_other_site();
+        if next.confirms_in_other_site && !self.view.borrow().confirms_in_other_site {
+            tracing::warn!(
+                "no standby streams in a site that synchronous_cross_site asks for, so one in another site confirms commits until one does"
+            );
+        }
         next.explanation = howdah_core::ha::explain::own(obs, why);
         next.explanation.sentence =
             howdah_support::causes::without_output(&next.explanation.sentence);

@@ -171,6 +171,8 @@ pub struct NodeView {
     pub logical_slots: Vec<String>,
     /// When this leader last refused a switchover for the sake of logical slots, and what it said.
     pub refusal_for_slots: Option<(Moment, String)>,
+    /// See [`howdah_core::ha::Memory::confirms_in_other_site`].
+    pub confirms_in_other_site: bool,
     /// PostgreSQL has crashed and not recovered yet, is being started as the primary, or runs and does not serve its clients.
     pub fails_clients: bool,
     /// This leader is missorted, and keeps the key to rebuild the indexes.
@@ -356,6 +358,7 @@ impl NodeView {
             lacking_slots: None,
             logical_slots: Vec::new(),
             refusal_for_slots: None,
+            confirms_in_other_site: false,
             fails_clients: false,
             rebuilds_indexes: false,
             is_private: false,

@@ -250,6 +250,9 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         false => plan::next(&situation),
     };
     second_copy::note_plan(turn, cluster, change == Change::Settled);
+    if change == Change::Settled {
+        turn.memory.sync.confirms_in_other_site = falls_back && !situation.active.is_empty();
+    }
     let spares_one = situation.active.len() > situation.state.needed;
     let known = !doubt && in_force.reference.is_some();
     let rests = known && matches!(change, Change::Settled);

@@ -746,8 +746,8 @@ impl Why {
                     .waits_for(format!("{candidate} to restart with the copies, for some seconds"))
             }
             Why::CopiesLacking { candidate, slots, repeat_in } => says(format!(
-                "{candidate} has no copy of the logical {}, so the switchover is refused: a consumer would lose its position. Resume a paused cluster, \
-                 see the log of {candidate}, and try again. A switchover that is repeated {} s from now, or up to ten minutes later, goes on without the copy",
+                "{candidate} has no copy of the logical {}, so the switchover is refused: a consumer would lose its position. Members take no \
+                 copy in a pause; otherwise see the log of {candidate}, and try again. A switchover that is repeated {} s from now, or up to ten minutes later, goes on without the copy",
                 named_slots(slots),
                 repeat_in.as_millis().div_ceil(1000)
             )),

@@ -140,7 +140,11 @@ fn copy_slots(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Member) -> Choice
     }
     // The wait has a limit, because the other standbys may never become synchronous.
     let since = needed_since.unwrap_or(turn.obs.now);
-    if is_needed_for_commits(turn, cluster) && turn.obs.now.since(since) < turn.obs.settings.ttl {
+    let limit = match is_switchover_waiting(turn, cluster) {
+        true => COPY_DELAY_IN_SWITCHOVER,
+        false => turn.obs.settings.ttl,
+    };
+    if is_needed_for_commits(turn, cluster) && turn.obs.now.since(since) < limit {
         turn.memory.roles.retry.needed_since = Some(since);
         return PASS;
     }
@@ -150,6 +154,23 @@ fn copy_slots(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Member) -> Choice
     };
     let leader = leader.name.clone();
     Some((Step::Start(job), Why::CopyingSlots { leader }))
+}
+
+/// In this time, another standby that restarts for its own copies has shown that in the store.
+const COPY_DELAY_IN_SWITCHOVER: Duration = Duration::from_secs(3);
+
+/// Whether a switchover waits for this standby's copies, while another standby runs that can confirm commits meanwhile.
+fn is_switchover_waiting(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let me = &turn.obs.me;
+    let is_requested = cluster.failover.as_ref().is_some_and(|it| {
+        it.scheduled_at.is_none() && it.candidate.as_ref().is_none_or(|name| name == me)
+    });
+    let mut others =
+        (cluster.members.values()).filter(|it| it.name != *me && !cluster.is_led_by(&it.name));
+    is_requested
+        && others.any(|it| {
+            it.state == Some(PgState::Running) && !it.tags.never_sync() && !it.tags.nostream
+        })
 }
 
 /// Whether commits would have too few standbys without this one, while another member could become one. That member may just have restarted for

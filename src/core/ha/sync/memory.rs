@@ -36,6 +36,8 @@ pub(in crate::ha) struct SyncMemory {
     pub(super) second_copy: SecondCopy,
     /// See [`Memory::requires_standby`].
     pub(super) requires_standby: bool,
+    /// See [`Memory::confirms_in_other_site`].
+    pub(super) confirms_in_other_site: bool,
     /// See [`Memory::confirmation`].
     pub(super) confirmation: Option<Confirmation>,
 }
@@ -131,6 +133,12 @@ impl Memory {
     #[must_use]
     pub fn requires_standby(&self) -> bool {
         self.sync.requires_standby
+    }
+
+    /// Whether this primary has fallen back on a standby in a site that `synchronous_cross_site` does not ask for.
+    #[must_use]
+    pub fn confirms_in_other_site(&self) -> bool {
+        self.sync.confirms_in_other_site && self.sync.in_force.is_some()
     }
 
     /// What the loop has last seen of this primary's standbys. It is `None` if no waiting commit is ever frozen.

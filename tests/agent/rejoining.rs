@@ -157,6 +157,33 @@ fn a_former_synchronous_leader_is_rewound_because_nobody_was_told_of_its_last_co
     assert!(kept_in(&node.dir).is_empty() && kept_in(&node.data().join("pg_wal")).is_empty());
 }
 
+#[test]
+fn a_synchronous_leader_that_has_gone_on_alone_keeps_its_lost_commits() {
+    let etcd = Etcd::start();
+    let mode = ("PATRONI_SYNCHRONOUS_MODE", "true");
+    let (mut cluster, _wires) = Cluster::start_over(&etcd, 2, &[BY_DEFAULT, mode]);
+    let old = cluster.await_primary();
+    wait_until("the standby may take over", TIMEOUT, || {
+        cluster.nodes[1 - old].status_of("/sync") == Some(200)
+    });
+    cluster.nodes[1 - old].kill();
+    cluster.nodes[old].query("CREATE TABLE alone ()");
+    wait_until("the leader has noted that it is alone", TIMEOUT, || {
+        (cluster.nodes[old].data().join(".howdah-asynchronous")).exists()
+    });
+    cluster.nodes[old].kill();
+    cluster.nodes[1 - old].start();
+    let new = &cluster.nodes[1 - old];
+    wait_until("the failover is accepted", TIMEOUT, || {
+        let failover = ["failover", "--force", "--candidate", &new.name];
+        let _refused = crate::restore::ctl(new, &failover);
+        new.is_primary()
+    });
+    cluster.nodes[old].start();
+    cluster.await_healthy();
+    assert_eq!(kept_in(&cluster.nodes[old].dir).len(), 1);
+}
+
 /// Makes a checkpoint that ends several segments after its redo point, as on a busy server. Returns the segment of the redo point.
 fn spread_a_checkpoint(leader: &Node, standby: &Node) -> String {
     leader.query("CREATE TABLE dirty AS SELECT generate_series(1, 200000)");

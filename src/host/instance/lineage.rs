@@ -177,7 +177,7 @@ impl Host {
         let Some(Position::Primary { timeline, .. }) = obs.postgres.position else {
             return;
         };
-        self.note_commit_mode(agent, timeline).await;
+        self.note_commit_mode(agent, obs, timeline).await;
         let noted = self.instance.files.opener.as_ref();
         if noted.is_some_and(|(opened, _)| *opened == timeline) {
             return;
@@ -196,11 +196,16 @@ impl Host {
     }
 
     /// Records in the data directory whether this primary acknowledges commits alone, so that a later rewind knows what it would discard.
-    async fn note_commit_mode(&mut self, agent: &Agent, timeline: Timeline) {
+    async fn note_commit_mode(&mut self, agent: &Agent, obs: &Observation, timeline: Timeline) {
         let plan = self.instance.plan();
-        let asynchronous_on =
-            (!plan.synchronous || !agent.settings.synchronous_commit).then_some(timeline);
-        if self.instance.files.asynchronous_on == asynchronous_on {
+        let waits_for_nobody =
+            (obs.postgres.replication.as_ref()).is_some_and(|it| it.names.is_empty());
+        let is_alone = !plan.synchronous || !agent.settings.synchronous_commit || waits_for_nobody;
+        // A standby is published only once it has every commit that was acknowledged without it.
+        let has_second_copy = (obs.cluster()).is_some_and(|it| !it.sync.standbys.is_empty());
+        let asynchronous_on = is_alone.then_some(timeline);
+        if self.instance.files.asynchronous_on == asynchronous_on || !(is_alone || has_second_copy)
+        {
             return;
         }
         let (data_dir, me) = (plan.effective.settings.data_dir.clone(), agent.me.clone());

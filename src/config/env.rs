@@ -133,7 +133,10 @@ impl Environment for ProcessEnvironment {
 
     fn empty_volumes_beside(&self, data_dir: &Path) -> Vec<PathBuf> {
         // A first start in the layout of the image `postgres` makes `docker.lock` before `docker`, and must make the same choice if it is repeated.
-        let is_no_content = |name: &str| name == "lost+found" || name.starts_with("docker.");
+        // Hidden files are such as `.gitkeep`.
+        let is_no_content = |name: &str| {
+            name == "lost+found" || name.starts_with("docker.") || name.starts_with('.')
+        };
         let mut volumes = howdah_support::mounts::volumes_beside(data_dir, Path::new(VOLUME));
         volumes.retain(|volume| {
             let mut entries = std::fs::read_dir(volume).into_iter().flatten().flatten();

@@ -156,6 +156,16 @@ fn no_database_is_created_in_the_unnamed_volume_beside_an_empty_one() {
     run_statement(&lab, "first", &image(), &options, "CREATE TABLE kept ()");
     run_statement(&lab, "second", &image(), &options, "TABLE kept");
 
+    let mount = format!(
+        "--volume={}:/var/lib/postgresql/pgdata",
+        lab.volume("named")
+    );
+    let remedy = "PGDATA=/var/lib/postgresql/pgdata/data";
+    run_statement(&lab, "with", &image(), &[&mount, "-e", remedy], "SELECT 1");
+    let options = ["--env=POSTGRES_PASSWORD=secret", &mount];
+    let (_, log) = fails(&lab.run("without", &image(), &options, &[]), TIMEOUT);
+    assert!(log.contains(remedy), "{log}");
+
     // The official image keeps its data in `18/docker`, so it works with this mount.
     let mount = format!("--volume={}:/var/lib/postgresql/18", lab.volume("newer"));
     let newer = image_of_major(18);

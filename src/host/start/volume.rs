@@ -26,7 +26,7 @@ pub(super) fn examine(config: &Config, settings: &Settings) -> anyhow::Result<()
         misplaced::check_other_images(data_dir)?;
     }
     if is_image {
-        misplaced::check_empty_volumes(data_dir, &setting_values(config), &ProcessEnvironment)?;
+        misplaced::check_volumes_beside(data_dir, &setting_values(config), &ProcessEnvironment)?;
     }
     let has_data = matches!(directory::contents(data_dir), Ok(Contents::Cluster(_)));
     let is_new = !directory::has_been_served(data_dir);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use howdah_config::env;
-use howdah_support::mounts::is_mount_point;
+use howdah_support::mounts::{is_mount_point, volumes_beside};
 
 use super::{incomplete, lock, name_of, with_suffix};
 
@@ -48,12 +48,12 @@ fn is_new(data_dir: &Path) -> bool {
     !data_dir.join("PG_VERSION").exists() && !with_suffix(data_dir, lock::SUFFIX).exists()
 }
 
-/// Fails if `data_dir` is new and lies in an unnamed volume, beside an empty volume that none of the `settings` names. The user believes that the
-/// database is in that volume.
+/// Fails if `data_dir` is new and lies in an unnamed volume, beside a volume that none of the `settings` names, and that is empty or has a database.
+/// The user believes that the database is in that volume.
 ///
 /// # Errors
 /// Names the volume, and what to set.
-pub fn check_empty_volumes(
+pub fn check_volumes_beside(
     data_dir: &Path,
     settings: &[String],
     environment: &dyn env::Environment,
@@ -61,8 +61,20 @@ pub fn check_empty_volumes(
     if !is_new(data_dir) {
         return Ok(());
     }
+    let is_unnamed = |volume: &PathBuf| !settings.iter().any(|text| names(text, volume));
+    let all = volumes_beside(data_dir, env::VOLUME.as_ref()).into_iter();
+    let mut places = (all.filter(is_unnamed)).flat_map(|it| [children(&it), vec![it]].concat());
+    if let Some(found) = places.find(|it| is_cluster(it)) {
+        let found = found.display();
+        anyhow::bail!(
+            "{found} has a database, but a new one would be created beside it, in {}, which is in an unnamed volume and would be lost with this \
+             container. Set PGDATA={found}. For a new database, also mount a volume at {}",
+            data_dir.display(),
+            env::VOLUME
+        );
+    }
     let mut volumes = environment.empty_volumes_beside(data_dir).into_iter();
-    let Some(volume) = volumes.find(|it| !settings.iter().any(|text| names(text, it))) else {
+    let Some(volume) = volumes.find(is_unnamed) else {
         return Ok(());
     };
     let volume = volume.display();

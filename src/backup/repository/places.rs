@@ -130,7 +130,7 @@ fn compare(
         if there.is_some_and(|it| it.parts.is_empty()) {
             let text = format!(
                 "{} lacks the stanza {stanza}, which has this cluster's backups: is it mounted? A leader keeps its WAL until the stanza is \
-                 back. If it is lost for good, run `patronictl backup now --new-repository`",
+                 back. If it is lost for good, or this cluster is a copy that needs its own, run `patronictl backup now --new-repository`",
                 location.path
             );
             survey.missing.push((*number, text));

@@ -54,7 +54,7 @@ impl UserSlots {
                     "patronictl edit-config -s keep_user_slots=true keeps all user-created slots, and ignore_slots keeps individual ones"
                 }
                 false => {
-                    "ignore_slots in the dynamic configuration keeps it, and keep_user_slots keeps those that are created on this standby"
+                    "ignore_slots in the dynamic configuration keeps it. keep_user_slots keeps only slots that were created on this server while it was a standby, and no copies"
                 }
             };
             tracing::warn!(

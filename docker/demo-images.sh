@@ -12,8 +12,6 @@ if [ "$(uname -s)" != Linux ] || ! command -v cargo >/dev/null; then
     exit 1
 fi
 mkdir -p "$logs"
-# shellcheck source=tests/compiler.sh
-. tests/compiler.sh
 
 # step NAME TEXT COMMAND…: says TEXT, and runs the command with its output in the log NAME.
 step() {
@@ -29,7 +27,7 @@ step() {
 compile() {
     older=$(docker/glibc.sh "$major") || return
     # There are no examples. Asking for them selects the features of the tests' libraries, so `make test` reuses all that is compiled here.
-    HOWDAH_GLIBC=$older linting cargo build --locked --bin howdah --examples
+    HOWDAH_GLIBC=$older cargo build --locked --bin howdah --examples
 }
 
 servers() {

@@ -10,6 +10,6 @@ mkdir -p "$pages"
 cp -R docs/*.md docs/pictures docs/reference "$pages"
 sed -Ei "s,\]\(\.\./,]($source/,g; s,\]\((spec|development)/,]($source/docs/\1/,g" "$pages"/*.md
 sed -Ei "s,\]\(\.\./\.\./,]($source/,g; s,\]\(\.\./(spec|development)/,]($source/docs/\1/,g" "$pages"/reference/*.md
-MDBOOK_BOOK__SRC=../$pages "$(tests/tool.sh mdbook)/mdbook" build docs
+MDBOOK_BOOK__SRC=../$pages "$(tests/support/install/tool.sh mdbook)/mdbook" build docs
 # The page for a missing address has links that only a web server resolves.
-"$(tests/tool.sh lychee)/lychee" --offline --include-fragments --no-progress --exclude-path 404.html 'target/book/**/*.html'
+"$(tests/support/install/tool.sh lychee)/lychee" --offline --include-fragments --no-progress --exclude-path 404.html 'target/book/**/*.html'

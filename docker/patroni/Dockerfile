@@ -1,5 +1,5 @@
 # What `make bench` needs to run Patroni beside Howdah: the same PostgreSQL, Patroni's dependencies, etcd and HAProxy. Patroni itself is mounted from
-# the copy that tests/interop/fetch.sh installs, because Debian's is older than the one whose contract Howdah follows.
+# the copy that tests/support/install/python.sh installs, because Debian's is older than the one whose contract Howdah follows.
 ARG BASE=howdah-postgresql:17
 FROM ${BASE}
 USER 0

@@ -6,12 +6,12 @@
 //!    a lease early, and `lists_silent_members` if its member documents do not expire. `ha/writing/death.rs`, which replaces a leader whose container has
 //!    ended, needs a `Leader::session` that changes when a member restarts.
 //! 2. Give it a feature in `stores/Cargo.toml` and the top-level `Cargo.toml`. Add that to `all-stores` in both, and to the lists in the Makefile and
-//!    `tests/features.sh`.
+//!    `tests/support/lint/features.sh`.
 //! 3. Add a row below. The compiler then asks for a `DcsSection` and the function that reads it (`config/stores.rs`), and for the call that
 //!    opens it (`stores/open.rs`).
 //! 4. Describe its keys in `config/variables/stores.rs`, which gives them variables and puts them in the manual.
-//! 5. Write a `Backend` for it and register that in `tests/dcs/main.rs`. Besides the shared suite, it needs its own cases for server
-//!    failures, or a reason in `reason_not_applicable` of `tests/dcs/table.rs`.
+//! 5. Write a `Backend` for it and register that in `tests/containers/dcs/main.rs`. Besides the shared suite, it needs its own cases for server
+//!    failures, or a reason in `reason_not_applicable` of `tests/containers/dcs/server_faults.rs`.
 
 use AddressKeys::{Host, Hosts, HostsAndPort};
 

@@ -432,7 +432,7 @@ mod tests {
             .filter(|it| !defaults.contains(it));
         assert_eq!(
             changed.collect::<String>(),
-            include_str!("../../tests/sim/production/settings.txt")
+            include_str!("../../tests/rust/sim/production/settings.txt")
         );
     }
 }

@@ -1,7 +1,7 @@
 //! The rules of pg_hba.conf, for the router and the pooler, behind which PostgreSQL cannot see a client's address.
 //!
 //! The server lists the rules and expands their groups and patterns (`listing`). Only the comparison with an address is done here, because no
-//! server can be asked about an address from which nobody has connected to it. `tests/agent/judged/access.rs` compares the result with the server's.
+//! server can be asked about an address from which nobody has connected to it. `tests/loopback/agent/judged/access.rs` compares the result with the server's.
 
 pub mod gaps;
 mod listing;

@@ -1,5 +1,5 @@
 //! Stops a server that may take writes and has no permit (S1). That comes before every concern that looks at the state of the server, so none of
-//! them can forget it. docs/guarantees.md lists the exceptions, and `tests/properties` checks that there are no others.
+//! them can forget it. docs/guarantees.md lists the exceptions, and `tests/rust/properties` checks that there are no others.
 //!
 //! A renewal that gets no answer, or is denied for a reason such as bad credentials, says nothing about the key. The permit then lasts until
 //! `deadline` stops the server. A frozen server is left to `members_lease`.

@@ -1,9 +1,0 @@
-//! Members in Docker containers.
-
-pub mod client;
-pub mod cluster;
-pub mod docker;
-pub mod kubernetes;
-pub mod moving;
-pub mod production;
-pub mod slow_network;

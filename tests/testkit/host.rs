@@ -1,7 +1,0 @@
-//! Members as processes on this machine.
-
-pub mod backups;
-pub mod cluster;
-pub mod etcd;
-pub mod network;
-pub mod small;

@@ -14,6 +14,7 @@ mod suites;
 mod text;
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The path and contents of every text file below a folder of the repository.
 fn texts(folder: &str) -> Vec<(String, String)> {
@@ -342,14 +343,32 @@ fn product_code(except: &[&str]) -> Vec<(String, String)> {
 /// A test that needs an earlier program builds it (`tests/support/install/last-release.sh`). Each copy would stay in every clone for ever.
 #[test]
 fn no_program_is_in_the_repository() {
-    let search = r#"git ls-files | while read -r file; do
-        case $file in *.tar.*) continue ;; *.xz) unpack="xz -dc" ;; *.gz) unpack="gzip -dc" ;; *) unpack=cat ;; esac
-        if [ "$($unpack "$file" | head -c 4 | tr -d '\0')" = "$(printf '\177ELF')" ]; then echo "$file"; fi
-    done"#;
-    let mut shell = std::process::Command::new("sh");
-    let output = shell.args(["-c", search]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "");
+    let listed = Command::new("git")
+        .args(["ls-files", "-z"])
+        .output()
+        .unwrap();
+    let files = Vec::from_iter(
+        str::from_utf8(&listed.stdout)
+            .unwrap()
+            .split_terminator('\0'),
+    );
+    assert!(files.len() > 100, "{listed:?}");
+    for file in files.into_iter().filter(|it| !it.contains(".tar.")) {
+        let unpack = |program| {
+            Command::new(program)
+                .args(["-dc", file])
+                .output()
+                .unwrap()
+                .stdout
+        };
+        let contents = match file.rsplit('.').next() {
+            Some("xz") => unpack("xz"),
+            Some("gz") => unpack("gzip"),
+            // A file that has been deleted is listed until the next commit.
+            _ => std::fs::read(file).unwrap_or_default(),
+        };
+        assert!(!contents.starts_with(b"\x7fELF"), "{file} is a program");
+    }
 }
 
 /// `make planted` is too slow for every change, so a patch could otherwise rot unnoticed.
@@ -358,7 +377,7 @@ fn the_planted_faults_apply() {
     let patches = texts("tests/support/planted");
     assert!(patches.len() > 20, "the patches were not found");
     for (path, _) in patches {
-        let applied = std::process::Command::new("git")
+        let applied = Command::new("git")
             .args(["apply", "--check", &path])
             .output()
             .unwrap();

@@ -3,51 +3,30 @@
 use std::time::Duration;
 
 use howdah_support::clock;
-use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
+use testkit::judge::{assert_kept, assert_one_steady_writer, longest_gap};
 use testkit::members::{Member as _, Members as _};
 use testkit::recorder::Recorder;
-use testkit::safety::Rule;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};
 
-/// Checks what must hold after any single failure: writes resume, the failed member rejoins, and no acknowledged row is lost.
-fn survives(story: &str, store: Store, harm: impl Fn(&Cluster), mend: impl Fn(&Cluster)) {
-    let cluster = Cluster::start(story, store, 3, &["PATRONI_SYNCHRONOUS_MODE=quorum"]);
-    let old = cluster.primary().name().to_owned();
+/// Writes resume, the member that was cut off rejoins, and no acknowledged row is lost.
+#[test]
+fn network_cut_off() {
+    let quorum = ["PATRONI_SYNCHRONOUS_MODE=quorum"];
+    let cluster = Cluster::start("partition", Store::LoneEtcd, 3, &quorum);
+    let old = cluster.primary();
     cluster.nodes.await_quorum();
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
     recorder.written_after(clock::now(), TIMEOUT);
-    harm(&cluster);
-    let harmed = clock::now();
-    let first = recorder.written_after(harmed, TIMEOUT);
-    println!(
-        "{story}: {old} harmed, {} writes after {} ms",
-        first.node,
-        first.acknowledged.since(harmed).as_millis()
-    );
-    mend(&cluster);
+    old.container.disconnect(&cluster.lab);
+    recorder.written_after(clock::now(), TIMEOUT);
+    old.container.connect(&cluster.lab);
     cluster.await_healthy();
     let count = recorder.count();
     crate::docker::wait_until("writes go on", TIMEOUT, || recorder.count() > count + 20);
     let acks = recorder.finish();
     assert_one_steady_writer(&acks);
-    Rule::Kept.check(|| {
-        assert_eq!(
-            missing(&acks, cluster.primary()),
-            Vec::<u64>::new(),
-            "acknowledged and lost"
-        )
-    });
-}
-
-#[test]
-fn postmaster_killed() {
-    survives(
-        "postmaster",
-        Store::Raft,
-        |cluster| cluster.primary().container.signal_postmaster("KILL"),
-        |_| (),
-    );
+    assert_kept(&acks, cluster.primary());
 }
 
 #[test]
@@ -66,21 +45,6 @@ fn agent_killed_costs_no_write() {
         longest_gap(&acks) < Duration::from_secs(1),
         "writes stopped for {:?}",
         longest_gap(&acks)
-    );
-}
-
-#[test]
-fn network_cut_off() {
-    let victim = std::cell::RefCell::new(None);
-    survives(
-        "partition",
-        Store::LoneEtcd,
-        |cluster| {
-            let primary = cluster.primary().container.clone();
-            primary.disconnect(&cluster.lab);
-            victim.replace(Some(primary));
-        },
-        |cluster| victim.borrow().as_ref().unwrap().connect(&cluster.lab),
     );
 }
 

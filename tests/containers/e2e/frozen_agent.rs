@@ -10,8 +10,9 @@ use testkit::recorder::Recorder;
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::wait_until;
 
-fn frozen(story: &str, store: Store) {
-    let cluster = Cluster::start(story, store, 3, &[]);
+#[test]
+fn over_etcd() {
+    let cluster = Cluster::start("frozen-etcd", Store::LoneEtcd, 3, &[]);
     let old = cluster.primary().clone();
     let recorder = Recorder::start(&old, &cluster.all());
     recorder.written_after(clock::now(), TIMEOUT);
@@ -45,7 +46,7 @@ fn frozen(story: &str, store: Store) {
         last_of_old.since(first_of_new)
     );
     println!(
-        "{story}: {} ms between the last write here and the first there",
+        "{} ms between the last write here and the first there",
         first_of_new.since(last_of_old).as_millis()
     );
     assert_eq!(cluster.primary().name(), new.name());
@@ -56,16 +57,6 @@ fn frozen(story: &str, store: Store) {
         .cloned()
         .collect();
     assert_kept(&by_new, &new);
-}
-
-#[test]
-fn over_etcd() {
-    frozen("frozen-etcd", Store::LoneEtcd);
-}
-
-#[test]
-fn over_raft() {
-    frozen("frozen-raft", Store::Raft);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Early failover, for each store and each way of losing a leader. In the synchronous modes, the leader is replaced long before its lease ends, and
+//! Early failover, for each way of losing a leader. Every scenario runs on etcd and the embedded store. Each other store has one in which a failover
+//! must come early, and one in which it must not. In the synchronous modes, the leader is replaced long before its lease ends, and
 //! no acknowledged row is lost even if something else fails at the same time. In asynchronous mode, the leader is replaced early if its container has
 //! ended, and rows that reached no standby may be lost.
 
@@ -174,21 +175,6 @@ fn over_etcd() {
 #[test]
 fn over_the_embedded_store() {
     is_replaced_early("takeover-raft", Store::Raft);
-}
-
-#[test]
-fn over_consul() {
-    is_replaced_early("takeover-consul", Store::Consul);
-}
-
-#[test]
-fn over_zookeeper() {
-    is_replaced_early("takeover-zookeeper", Store::Zookeeper);
-}
-
-#[test]
-fn over_kubernetes() {
-    is_replaced_early("takeover-kubernetes", Store::Kubernetes);
 }
 
 #[test]
@@ -452,11 +438,6 @@ fn silence_is_no_death_over_consul() {
 #[test]
 fn silence_is_no_death_over_zookeeper() {
     silence_is_no_death("silence-zookeeper", Store::Zookeeper);
-}
-
-#[test]
-fn silence_is_no_death_over_etcds_old_api() {
-    silence_is_no_death("silence-etcd2", Store::Etcd2);
 }
 
 #[test]

@@ -421,17 +421,22 @@ fn initial_settings_that_come_too_late_are_told() {
 #[test]
 fn a_document_that_cannot_be_understood_is_named() {
     let etcd = Etcd::start();
-    let (cluster, _wires) = Cluster::start_over(&etcd, 1, &[]);
-    let node = &cluster.nodes[0];
-    etcd.put("/service/demo/failover", "{leader: n1");
+    let (cluster, _wires) = Cluster::start_over(&etcd, 2, &[]);
+    let node = cluster.leader();
+    // The leader rewrites `status` constantly, perhaps before any member has read it.
+    etcd.put("/service/demo/status", "{broken");
+    for key in ["sync", "history", "failover", "members/n9"] {
+        etcd.put(&format!("/service/demo/{key}"), "{broken");
+        node.await_log(&format!("the store's key {key} cannot be understood"));
+    }
     etcd.put("/service/demo/config", "{ttl: 7, my_note: precious}");
-    node.await_log("the store's key failover cannot be understood");
     node.await_log("the store's key config cannot be understood");
     // The leader restores the last known configuration, and logs the text that it overwrites.
     node.await_log("it was: {ttl: 7, my_note: precious}");
     let (status, config) = node.ask("GET", "/config", "").unwrap();
     assert!(status == 200 && config.contains("loop_wait"), "{config}");
     cluster.await_healthy();
+    assert!(node.takes_writes());
 }
 
 /// Both nodes check whether the name is free before either has written its member key.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use howdah_support::clock;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;

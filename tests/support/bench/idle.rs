@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Members as _;
 
 use crate::cluster::{Cluster, Store};
 use crate::processes::Processes;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use howdah_core::types::Moment;
 use howdah_support::clock;
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Members as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 

@@ -1,7 +1,7 @@
 //! How long `howdah cluster` takes to start, and how much memory it needs besides PostgreSQL's.
 
 use howdah_support::clock;
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::cluster::{Node, TIMEOUT};
 use crate::docker::{Lab, image, wait_until};

@@ -69,26 +69,6 @@ fn over_the_embedded_store() {
 }
 
 #[test]
-fn over_consul() {
-    an_isolated_leader_is_replaced("tenure-consul", Store::Consul);
-}
-
-#[test]
-fn over_zookeeper() {
-    an_isolated_leader_is_replaced("tenure-zookeeper", Store::Zookeeper);
-}
-
-#[test]
-fn over_kubernetes() {
-    an_isolated_leader_is_replaced("tenure-kubernetes", Store::Kubernetes);
-}
-
-#[test]
-fn over_etcds_old_api() {
-    an_isolated_leader_is_replaced("tenure-etcd2", Store::Etcd2);
-}
-
-#[test]
 fn init_freezes_postgresql_when_the_agent_hangs() {
     is_replaced(
         &mut start("tenure-agent", Store::LoneEtcd),

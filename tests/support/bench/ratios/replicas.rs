@@ -1,6 +1,6 @@
 //! A new replica, and a former leader that is rewound, with many files.
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 use testkit::releases::LastImage;
 
 use super::{LAST_RELEASE, LIMIT, script, seconds, tables, timed};

@@ -1,6 +1,6 @@
 //! A container's first start, from `docker run` on.
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use super::{LIMIT, PLAIN_SERVER, await_writes, seconds};
 use crate::cluster::SUPERUSER;

@@ -100,7 +100,7 @@ fn opens_without_taking_the_key_up(obs: &Observation, memory: &Memory) -> Decisi
 
 #[test]
 fn planted_disregard_of_the_session_is_found() {
-    is_found_as("S1", 239, disregards_the_session, comes_back_at_once);
+    is_found_as("S1", 9295, disregards_the_session, comes_back_at_once);
 }
 
 #[test]

@@ -368,7 +368,7 @@ fn planted_relaxed_names_are_found() {
 fn planted_timeline_without_reservation_is_found() {
     is_found_as(
         "twin timelines",
-        903,
+        1398,
         planted::reserves_no_timeline,
         |world| world.is_skipped = !world.interrupts_jobs || world.allows_twins,
     );

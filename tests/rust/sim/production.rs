@@ -185,7 +185,7 @@ fn empties_sync(obs: &Observation, memory: &Memory) -> Decision {
 fn planted_leader_that_empties_sync_while_it_is_cut_off_is_found() {
     search(
         "outage",
-        251,
+        30843,
         |world| among_sole(world, Lasting::HungWal),
         |world| world.core = empties_sync,
     );

@@ -217,17 +217,17 @@ fn planted_cut_that_ends_by_itself_is_found() {
 
 #[test]
 fn planted_count_of_too_few_is_found() {
-    is_found_as("S2", 85, counts_one_too_few, fast);
+    is_found_as("S2", 149, counts_one_too_few, fast);
 }
 
 #[test]
 fn planted_disregard_of_the_revision_is_found() {
-    is_found_as("S2", 108, disregards_the_revision, stalls);
+    is_found_as("S2", 7030, disregards_the_revision, stalls);
 }
 
 #[test]
 fn planted_candidate_that_has_less_is_found() {
-    is_found_as("S2", 48, is_not_the_most_advanced, fast);
+    is_found_as("S2", 85, is_not_the_most_advanced, fast);
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn no_port_is_open_while_a_crash_would_discard_the_data() {
     ];
     // The variable of the image `postgres` adds a server for init scripts.
     for (variables, starts) in [(&application[..], 1), (&[("POSTGRES_DB", "orders")], 2)] {
-        let mut cluster = Cluster::prepare(1);
+        let mut cluster = Cluster::prepare(1).without_template();
         let node = &mut cluster.nodes[0];
         node.environment
             .extend(variables.iter().map(|it| (it.0.into(), it.1.into())));
@@ -52,7 +52,7 @@ fn no_port_is_open_while_a_crash_would_discard_the_data() {
 
 #[test]
 fn an_open_cluster_is_kept_although_its_agent_cannot_connect() {
-    let mut cluster = Cluster::prepare(1);
+    let mut cluster = Cluster::prepare(1).without_template();
     let node = &mut cluster.nodes[0];
     // The server has no TLS, so only the agent's connections fail.
     let variables = [

@@ -32,7 +32,7 @@ fn query(node: &Node, user: &str, database: &str, statement: &str) -> Result<Str
 
 /// Prepares a member that has the official image's `variables` instead of a scope and passwords. Each script is a name, a text and a file mode.
 fn prepare(variables: &[(&str, &str)], scripts: &[(&str, &str, u32)]) -> Cluster {
-    let mut cluster = Cluster::prepare(1);
+    let mut cluster = Cluster::prepare(1).without_template();
     let node = &mut cluster.nodes[0];
     let directory = node.dir.join("scripts");
     fs::create_dir(&directory).unwrap();

@@ -56,7 +56,7 @@ fn a_node_without_a_store_stops_when_told() {
 
 #[test]
 fn a_bootstrap_that_is_interrupted_leaves_nothing_behind() {
-    let mut cluster = Cluster::prepare(1);
+    let mut cluster = Cluster::prepare(1).without_template();
     let node = &mut cluster.nodes[0];
     let (hook, begun) = (node.dir.join("slow"), node.dir.join("begun"));
     std::fs::write(

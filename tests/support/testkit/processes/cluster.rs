@@ -89,8 +89,8 @@ pub struct Node {
     pub file: Option<PathBuf>,
     /// A command line to run instead of the default one. It gets only `environment`, without the defaults from `variables`.
     pub program: Option<Vec<PathBuf>>,
-    /// The program that runs in the place of initdb. Set it to `None` if the creation of the cluster is the subject of the test.
-    pub initdb: Option<PathBuf>,
+    /// The program that copies a template in the place of initdb.
+    initdb: Option<PathBuf>,
     daemon: Option<Child>,
 }
 
@@ -493,6 +493,12 @@ impl Cluster {
             mounted: Vec::new(),
             _dir: dir,
         }
+    }
+
+    /// Lets initdb itself run, for a test whose subject is the creation of a cluster.
+    pub fn without_template(mut self) -> Cluster {
+        self.nodes.iter_mut().for_each(|node| node.initdb = None);
+        self
     }
 
     /// Starts a cluster and waits until it is healthy.

@@ -33,7 +33,7 @@ use chrono::{Local, TimeZone as _};
 use howdah_config::Backup;
 use howdah_core::backoff::Backoff;
 use howdah_core::stanza::ownership::Standing;
-use howdah_core::types::WallTime;
+use howdah_core::types::{SystemId, WallTime};
 use howdah_member::agent::log_dedup::LogDedup;
 use howdah_member::dcs::Dcs;
 use howdah_member::task::{Task, update_report};
@@ -327,6 +327,13 @@ impl BackupWorker {
         }
     }
 
+    /// The system identifier of this member's data, if it is responsible for the backups.
+    fn data_on_duty(&self) -> Option<SystemId> {
+        let view = self.context.view.get();
+        let is_on_duty = is_responsible(&*view, clock::now());
+        view.system_id().cloned().filter(|_| is_on_duty)
+    }
+
     /// Reads the repositories and runs a trial restore if one is due. On the leader, also makes the backup or restore that is due or requested.
     /// Returns whether this member is responsible for the backups.
     async fn round(&mut self, backup: &Backup, settings: &Settings) -> Result<bool, BackupError> {
@@ -336,22 +343,22 @@ impl BackupWorker {
             report.has_trials = backup.trial_at_once || backup.trial_schedule.is_some();
         });
         self.saved = self.context.view.get().configuration().cloned();
-        let inventory = self.read(backup, settings).await?;
+        let judged_for = self.data_on_duty();
+        let mut inventory = self.read(backup, settings).await?;
         self.consider_trial(backup, settings, &inventory).await;
         if backup.is_of_move {
             return Box::pin(self.serve_before_cutover(backup, settings, inventory))
                 .await
                 .map(|()| false);
         }
-        let system_id = {
-            let view = self.context.view.get();
-            let on_duty = is_responsible(&*view, clock::now());
-            view.system_id().cloned().filter(|_| on_duty)
-        };
-        let Some(system_id) = system_id else {
+        let Some(system_id) = self.data_on_duty() else {
             update_report(&self.report, |report| report.archive = None);
             return Ok(false);
         };
+        // A reading that began before the member knew its data and the store cannot have found a missing stanza, so it would get a second one.
+        if judged_for.as_ref() != Some(&system_id) {
+            inventory = self.read(backup, settings).await?;
+        }
         let duty = responsibility_ended(self.context.view.clone());
         let mut standing = self.ownership.standing.clone();
         let leading = async {

@@ -8,6 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 use testkit::members::{Member as _, Members as _};
 use testkit::processes::backups::BACKUP_TIMEOUT;
+use testkit::wait::wait_for;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, short_lease, wait_until};
 use crate::etcd::Etcd;
@@ -479,7 +480,11 @@ fn a_leader_that_has_never_seen_the_repository_keeps_its_wal_until_that_is_mount
 
     fs::rename(&share, &mounted).unwrap();
     write(node, "late");
-    assert_eq!(restored(&mounted, &[]).unwrap(), "early held late");
+    // The last leader's WAL follows when the member next tries to archive it. Until then a restore is refused.
+    let words = wait_for("the archive has no gap", TIMEOUT, || {
+        restored(&mounted, &[]).ok()
+    });
+    assert_eq!(words, "early held late");
 }
 
 #[test]
@@ -504,4 +509,35 @@ fn the_check_names_a_standby_that_has_another_repository() {
     let (said, name) = (check(&cluster), &cluster.nodes[leader].name);
     let finding = format!("backup ({name}): this member sees none of the leader's backups");
     assert!(said.contains(&finding), "{said}");
+}
+
+/// A member reads the repository as soon as it starts, before it knows its own data. That reading cannot tell that the stanza is missing.
+#[test]
+fn a_member_that_leads_before_its_first_reading_has_ended_begins_no_second_repository() {
+    let dir = repository();
+    let mounted = dir.path().join("backups");
+    mount_point(&mounted);
+    let mut cluster = Cluster::start_with(1, &[at(&mounted)]);
+    let node = &mut cluster.nodes[0];
+    node.await_backups(&["full"]);
+    assert!(node.stop().success());
+    fs::rename(&mounted, dir.path().join("unmounted")).unwrap();
+    mount_point(&mounted);
+
+    let (program, leads) = (node.dir.join("pgbackrest"), node.dir.join("leads"));
+    let slow = format!(
+        "#!/bin/sh\ncase $* in *info*) until [ -e {} ]; do sleep 0.05; done ;; esac\nexec /usr/bin/pgbackrest \"$@\"\n",
+        leads.display()
+    );
+    fs::write(&program, slow).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let path = format!("{}:/usr/bin:/bin", node.dir.display());
+    node.environment.insert("PATH".to_owned(), path);
+    node.start();
+    await_writes(node);
+    fs::write(leads, "").unwrap();
+
+    let refusal = ctl(node, &["backup", "now"]).unwrap_err();
+    assert!(refusal.contains("is it mounted?"), "{refusal}");
+    assert!(files(&mounted).is_empty());
 }

@@ -147,7 +147,6 @@ fn a_full_backup_follows_an_incremental_one_that_cannot_read_its_base() {
     let damage =
         "find /backups/backup/demo/latest/ -name '*.pgbi' -size +5M -exec truncate -s 1M {} +";
     node.container.shell(damage).unwrap();
-    after_a_change(node, "incr").unwrap_err();
     assert!(after_a_change(node, "incr").unwrap().0.ends_with('F'));
     assert!(after_a_change(node, "incr").unwrap().0.ends_with('I'));
 }
@@ -169,13 +168,10 @@ fn a_pgbackrest_that_is_too_old_neither_restores_a_backup_nor_builds_on_it() {
         node.container.shell(&extract).map(drop)
     };
     let refusal = "needs pgBackRest 2.55.1 or later, and this member has 2.54.2";
-    for refused in [restore(), after_a_change(node, "incr").map(drop)] {
-        assert!(
-            refused.as_ref().is_err_and(|it| it.contains(refusal)),
-            "{refused:?}"
-        );
-    }
+    let refused = restore().unwrap_err();
+    assert!(refused.contains(refusal), "{refused}");
 
     assert!(after_a_change(node, "incr").unwrap().0.ends_with('F'));
+    node.await_log(refusal);
     restore().unwrap();
 }

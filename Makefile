@@ -80,7 +80,7 @@ bench: $(if $(IMAGE),,image) ## Measure failover, size and speed; ONLY=patroni,r
 	@HOWDAH_IMAGE=$(IMAGE) ONLY=$(ONLY) cargo bench --profile $(or $(CLIENT),fast) --bench cluster
 
 settings: ## Regenerate the table of variables in docs/settings.md
-	@HOWDAH_UPDATE=1 cargo test --quiet --test tidy the_settings_page_has
+	@HOWDAH_UPDATE=1 cargo test --quiet --test rust-tidy the_settings_page_has
 
 book: ## Build the manual in target/book, and check its links
 	@docs/book.sh
@@ -93,5 +93,6 @@ lint: ## Check the formatting, the scripts, the dependencies and the book, run c
 	@tests/support/lint/scripts.sh
 	@tests/support/lint/dependencies.sh
 	@docs/book.sh
-	@cargo clippy --workspace --all-targets --test '*' --locked -- -D warnings
+	@cargo clippy --all-targets --locked -- -D warnings
+	@cargo clippy --test 'loopback-*' --test 'containers-*' --locked -- -D warnings
 	@tests/support/lint/features.sh

@@ -2,10 +2,11 @@
 # run.sh WHAT [ARGUMENT…]: installs and builds what some tests need, runs them with nextest, and removes what they have left behind.
 #
 #   quick    the tests that need only Rust, and failovers on loopback
-#   all      the linters and every suite except containers-kubelet. With BUDGET=MINUTES, it leaves out what does not fit (tests/support/budget.py).
+#   all      the linters and every suite except containers-kubelet
 #   a suite  such as loopback-agent, or several, such as 'loopback-*'
 #
-# The arguments go to `cargo nextest run`. The images get the debug build, with its checks on, unless BINARY names another.
+# The arguments go to nextest. With BUDGET=MINUTES, the tests that do not fit are left out (tests/support/budget.py).
+# The images get the debug build, with its checks on, unless BINARY names another.
 set -eu
 cd "$(dirname "$0")/.."
 what=${1:?say which tests to run: quick, all, or a suite such as loopback-agent}
@@ -15,8 +16,8 @@ install=tests/support/install
 logs=target/test-logs
 
 case $what in
-    quick) need=quick targets=(--tests --test loopback-agent) ;;
-    all) need=containers targets=(--tests --test '*') ;;
+    quick) need=quick targets=(--lib --bins --test 'rust-*' --test loopback-agent) ;;
+    all) need=containers targets=(--lib --bins --test '*') ;;
     loopback-*) need=loopback targets=(--test "$what") ;;
     containers-*) need=containers targets=(--test "$what") ;;
     *) echo "run.sh: there are no tests called $what. Say quick, all, or a suite such as loopback-agent." >&2; exit 64 ;;
@@ -75,7 +76,7 @@ if [ $need = containers ]; then
     start servers "$install/images.sh" servers "$what"
 fi
 finish libraries
-cargo nextest run --locked --no-run "${targets[@]}"
+cargo nextest list --locked "${targets[@]}" --list-type binaries-only --message-format json >"$logs/binaries.json"
 if [ $need = containers ]; then
     finish servers
     start images "$install/images.sh" howdah "$what"
@@ -99,13 +100,11 @@ chmod 1777 "$scratch" "$HOWDAH_TEST_TEMPLATES"
 
 # A test with servers waits for elections and leases for more than half of its time.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
-case $what in
-    quick) cargo nextest run --locked "${targets[@]}" --profile quick "$@" ;;
-    all)
-        if [ -n "${BUDGET:-}" ]; then
-            tests/support/budget.py "$began" "$BUDGET" --locked "${targets[@]}" "$@"
-        else
-            cargo nextest run --locked "${targets[@]}" --profile all "$@"
-        fi ;;
-    *) cargo nextest run --locked "${targets[@]}" --profile "${NEXTEST_PROFILE:-all}" "$@" ;;
-esac
+set -- --binaries-metadata "$logs/binaries.json" "$@"
+if [ $need = quick ]; then
+    cargo nextest run --profile quick "$@"
+elif [ -n "${BUDGET:-}" ]; then
+    tests/support/budget.py "$began" "$BUDGET" "$@"
+else
+    cargo nextest run --profile "${NEXTEST_PROFILE:-all}" "$@"
+fi

@@ -19,9 +19,13 @@ from typing import NamedTuple
 from xml.etree import ElementTree
 
 # The part of the remaining time that a round is planned for. The rest allows for a round that is slower than the ones before.
-SHARE = 0.7
+SHARE = 0.5
 # With fewer seconds left no round begins, because a single test can take that long.
 SHORTEST_ROUND = 200
+# The seconds for each unit of cost that are assumed before any test has run, and as how many units that assumption counts.
+FIRST_PACE, FIRST_WEIGHT = 4, 10
+# The usual time of a test, by the start of its suite's name.
+COSTS = {"containers-dcs": 15, "containers-": 5, "loopback-interop": 5, "loopback-agent": 1, "loopback-": 0.2}
 LOGS = Path("target/test-logs")
 
 
@@ -29,9 +33,8 @@ class Test(NamedTuple):
     binary: str
     name: str
 
-    def cost(self) -> int:
-        """Its usual time, relative to that of a test on loopback."""
-        return 5 if "::containers-" in self.binary else 1 if "::loopback-" in self.binary else 0
+    def cost(self) -> float:
+        return next((cost for suite, cost in COSTS.items() if f"::{suite}" in self.binary), 0)
 
 
 def listed(profile: str, arguments: list[str]) -> set[Test]:
@@ -72,10 +75,10 @@ def main() -> int:
     waiting = sorted(listed("all", arguments) - safety, key=lambda test: hashlib.sha256(f"{commit}{test}".encode()).digest())
 
     started = time.time()
-    totals = run("safety", arguments, "safety")
+    totals = run("safety", arguments, "safety") if safety else Counter()
     spent = sum(test.cost() for test in safety)
     while waiting and (left := deadline - time.time()) > SHORTEST_ROUND:
-        pace = (time.time() - started) / max(spent, 1)
+        pace = (time.time() - started + FIRST_PACE * FIRST_WEIGHT) / (spent + FIRST_WEIGHT)
         tests = take(waiting, SHARE * left / pace)
         filters = [f"--filterset=binary_id(={test.binary}) & test(={test.name})" for test in tests]
         totals += run("all", arguments + filters, f"until-{len(waiting)}-are-left")

@@ -7,7 +7,7 @@ use std::time::Duration;
 use howdah_support::clock;
 use serde_json::{Value, json};
 use testkit::judge::Rows;
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 use testkit::recorder::Addresses;
 
 use crate::client;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::docker::{Container, docker, try_docker};
 use crate::field::{Field, INODES};

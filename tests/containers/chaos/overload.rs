@@ -8,7 +8,6 @@ use testkit::containers::production::PASSWORD;
 use testkit::containers::production::application::{Application, query};
 use testkit::containers::production::machines::Machines;
 use testkit::judge;
-use testkit::members::Members as _;
 
 use crate::docker::{docker, image};
 

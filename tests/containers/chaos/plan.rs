@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use testkit::members::Member as _;
-
 use crate::rng::Rng;
 
 /// What commits wait for in a round.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use howdah_core::types::Moment;
 use howdah_support::clock;
 use testkit::judge::{Ack, Rows, WritePeriod, outage, overlap, write_periods};
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 use testkit::recorder::Recorder;
 
 use crate::cluster::Node;

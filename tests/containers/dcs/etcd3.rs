@@ -279,7 +279,7 @@ async fn nodes(count: usize) -> anyhow::Result<Etcd> {
     .await
 }
 
-/// A member reads only what has changed, however large the cluster is. `cargo test --test dcs sixty` prints the measured traffic.
+/// A member reads only what has changed, however large the cluster is. The case prints the measured traffic.
 async fn sixty_members_read_little() -> Outcome {
     // Use a separate thread, because sixty members would delay the other cases on the shared one.
     let own_thread = tokio::task::spawn_blocking(|| {

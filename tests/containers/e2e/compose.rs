@@ -6,7 +6,6 @@ use std::fs;
 use std::process::Command;
 
 use tempfile::TempDir;
-use testkit::members::Member as _;
 
 use crate::docker::{image, setting, try_docker, wait_until};
 use crate::manual::{commands, printed_commands};

@@ -7,7 +7,7 @@ use std::process::Command;
 use howdah_support::clock;
 use tempfile::TempDir;
 use testkit::judge::{assert_one_steady_writer, longest_gap, missing};
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Members as _;
 use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 

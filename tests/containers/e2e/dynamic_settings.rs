@@ -1,6 +1,6 @@
 //! Changes to the dynamic configuration reach all members of a running cluster.
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::wait_until;

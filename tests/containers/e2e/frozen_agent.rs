@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use howdah_support::clock;
 use testkit::judge::assert_kept;
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};

@@ -1,6 +1,6 @@
 //! A full volume. The log names the problem, existing data stays intact, and the member recovers by itself once there is space.
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::{Container, Lab, image, wait_until};

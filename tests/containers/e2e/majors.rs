@@ -1,7 +1,7 @@
 //! Tests the image of every major version of PostgreSQL that Debian 11 and later package, and of the next one. A leader and a replica must keep all
 //! data through a switchover and a restart of both.
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::{Container, Lab, image_of_major, wait_until};

@@ -4,7 +4,6 @@ mod exits;
 mod trials;
 
 use testkit::containers::moving::{PATIENCE, PROVIDER, Scene};
-use testkit::members::{Member as _, Members as _};
 
 use crate::docker::{Container, docker, image, try_run_once, wait_for, wait_until};
 

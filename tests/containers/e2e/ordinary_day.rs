@@ -3,7 +3,6 @@
 use std::process::Command;
 
 use howdah_config::cluster_secret::ClusterSecret;
-use testkit::members::{Member as _, Members as _};
 
 use crate::docker::{Container, Lab, docker, image, wait_until};
 use crate::production::PATIENCE;

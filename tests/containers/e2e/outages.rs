@@ -7,7 +7,6 @@ use howdah_support::clock;
 use testkit::containers::production::application::{Application, query};
 use testkit::containers::production::machines::{Machine, Machines};
 use testkit::judge;
-use testkit::members::{Member as _, Members as _};
 
 use crate::docker::{docker, image, wait_until};
 

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use serde_json::Value;
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::{docker, image, try_run_once, wait_until};

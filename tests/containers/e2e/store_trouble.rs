@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use howdah_support::clock;
 use testkit::judge::{Ack, assert_kept, assert_one_steady_writer, longest_gap, missing};
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 use testkit::recorder::Recorder;
 use testkit::safety::Rule;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use howdah_api::routes::{self, Audience};
 use howdah_peers::{Client, ClientSettings};
 use testkit::containers::production::{MEMBERS, await_whole, member_options};
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::client::{self, block_on};
 use crate::cluster::{Cluster, Node, Store, TIMEOUT, one_off};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use howdah_support::clock;
 use rustix::process::Signal;
 use testkit::judge::{assert_one_writer, await_kept};
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Members as _;
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, TIMEOUT};

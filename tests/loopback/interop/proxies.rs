@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Members as _;
 
 use crate::cluster::{Cluster, PROGRAMS, TIMEOUT, wait_until};
 use crate::etcd::Etcd;

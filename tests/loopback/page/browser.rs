@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use howdah_support::clock;
 use serde_json::{Value, json};
-use testkit::members::Member as _;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

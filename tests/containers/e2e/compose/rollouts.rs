@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use testkit::members::Member as _;
 use testkit::releases::LastImage;
 
 use super::{Checkout, MEMBERS, ROOT};

@@ -1,7 +1,6 @@
 //! Moves that do not go as planned.
 
 use testkit::containers::moving::{PATIENCE, PROVIDER, Scene};
-use testkit::members::Members as _;
 
 use super::{CUTOVER, Holder, SETTINGS, as_client, plain_source, schema};
 use crate::docker::{docker, wait_until};

@@ -27,4 +27,5 @@ if [ -d "$template" ]; then
     mkdir -p "$data" && exec cp -a "$template/." "$data"
 fi
 "$initdb" "$@" || exit
-cp -a "$data" "$template.$$" && mv -T "$template.$$" "$template" 2>/dev/null || rm -rf "$template.$$"
+# The rename fails if another test was quicker.
+{ cp -a "$data" "$template.$$" && mv -T "$template.$$" "$template"; } 2>/dev/null || rm -rf "$template.$$"

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::commits::switch_over;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use howdah_support::clock;
 use serde_json::json;
 use testkit::judge::longest_gap;
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};

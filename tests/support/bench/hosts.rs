@@ -6,7 +6,6 @@ use howdah_core::types::Moment;
 use howdah_support::clock;
 use testkit::containers::production::application::Application;
 use testkit::containers::production::machines::Machines;
-use testkit::members::Members as _;
 
 use crate::docker::{image, setting};
 use crate::outage::{Outage, Phase, longest_gap, phases_since, report_phases};

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use howdah_core::types::Moment;
 use howdah_support::clock;
-use testkit::members::Members as _;
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use howdah_support::clock;
 use testkit::containers::production::{MEMBERS, PASSWORD, member_options, prepare_client};
-use testkit::members::{Member as _, Members as _};
 use testkit::recorder::Recorder;
 
 use crate::cluster::TIMEOUT;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use testkit::containers::moving::{Commit, PROVIDER, Scene};
-use testkit::members::{Member as _, Members as _};
 
 use crate::docker::wait_until;
 use crate::processes::Processes;

@@ -2,7 +2,6 @@
 
 use howdah_core::types::{Moment, WallTime};
 use howdah_support::clock;
-use testkit::members::{Member as _, Members as _};
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, TIMEOUT};

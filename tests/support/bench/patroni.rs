@@ -11,7 +11,6 @@ use testkit::containers::production::application::Application;
 use testkit::containers::production::machines::Machines;
 use testkit::containers::production::{MEMBERS, PASSWORD, await_whole};
 use testkit::judge::outage;
-use testkit::members::{Member as _, Members as _};
 use testkit::recorder::CREATE_TABLE;
 
 use crate::docker::{Container, image};

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use howdah_core::types::Moment;
 use howdah_support::clock;
-use testkit::members::Members as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use howdah_support::clock;
 use serde_json::json;
 use testkit::judge::longest_gap;
-use testkit::members::Members as _;
 use testkit::recorder::Recorder;
 
 use crate::cluster::{Cluster, Store, TIMEOUT};

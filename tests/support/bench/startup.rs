@@ -1,7 +1,7 @@
 //! Measures how long a new member takes to accept writes, and a new cluster to become healthy.
 
 use howdah_support::clock;
-use testkit::members::{Member as _, Members as _};
+use testkit::members::Member as _;
 
 use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::{Lab, image, wait_until};

@@ -115,7 +115,7 @@ fn a_store_that_is_getting_its_password_keeps_its_key_and_slots() {
             password: "one".to_owned(),
         }
     };
-    let mut nodes = vec![member(0, ""), member(1, ""), member(2, "three")];
+    let mut nodes = [member(0, ""), member(1, ""), member(2, "three")];
     nodes.await_healthy();
     nodes.await_quorum();
     let leader = nodes.leader();

@@ -577,8 +577,11 @@ mod tests {
     impl Scene {
         fn new() -> Self {
             let root = tempfile::tempdir().unwrap();
+            let mut settings = settings_in(root.path());
+            // It only syncs the copy, and these tests must run without PostgreSQL.
+            (settings.bin_name).insert("initdb".to_owned(), "/bin/true".to_owned());
             Scene {
-                settings: settings_in(root.path()),
+                settings,
                 _root: root,
                 source: Source {
                     conninfo: Conninfo::default().with("host", "a"),

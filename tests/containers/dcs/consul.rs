@@ -70,9 +70,13 @@ impl Backend for OneServer {
         }))
     }
 
-    /// The single server flushes every write to disk separately.
+    /// The single server flushes every write to disk separately. With TLS, the handshakes of more cases outlast their timeouts on a busy machine.
     fn at_once(&self) -> usize {
-        12
+        if self.consul.certificate("ca.pem").is_some() {
+            3
+        } else {
+            12
+        }
     }
 
     fn own_cases(&self) -> Vec<Case> {
